@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+import tempfile
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -55,9 +57,19 @@ def test_unready_container_loses_its_traffic_but_not_its_health_check(cluster: C
     project.skep("stack", "rm", "ready")
 
 
+@pytest.fixture
+def markers() -> Iterator[str]:
+    """A directory that any process task can write to."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        os.chmod(directory, 0o777)
+        yield directory
+
+
 @pytest.mark.parametrize("engine", ["docker", "process"])
-def test_leader_check_runs_from_start_to_exit(cluster: Cluster, engine: str) -> None:
-    marker = "slot-{{.Task.Slot}}"
+def test_leader_check_runs_from_start_to_exit(cluster: Cluster, engine: str, markers: str) -> None:
+    # Commands in a stack file support templates only for processes.
+    marker = markers + "/{{.Task.Slot}}"
+    path = f"{markers}/1" if engine == "process" else marker
     text = f"""
 services:
   db:
@@ -70,7 +82,6 @@ services:
     name = f"leader{engine}"
     project = cluster.project(name, {"compose.yaml": text})
     project.skep("deploy", name, "--detach")
-    path = marker.replace("{{.Task.Slot}}", "1")
 
     def task() -> dict[str, object]:
         rows = project.rows("service", "ps", f"{name}_db")
@@ -78,7 +89,7 @@ services:
 
     wait_until(lambda: str(task().get("message")).startswith("not ready"))
     task_id = str(task()["id"])
-    project.skep("exec", task_id, "touch", f"{path}.leader")
+    project.skep("exec", task_id, "sh", "-c", f"mkdir -p {markers}; touch {path}.leader")
     wait_until(lambda: task()["leader"])
     assert task()["state"] == "starting"
     project.skep("exec", task_id, "mv", f"{path}.leader", f"{path}.ready")
