@@ -19,6 +19,12 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
     return None if IS_FULL_SUITE or collection_path.name == "test_etcd.py" else True
 
 
+def pytest_exception_interact(node: pytest.Item, report: pytest.TestReport) -> None:
+    """Add the state of the services to the report of a failed scenario."""
+    if deployment := getattr(node, "funcargs", {}).get("deployment"):
+        report.sections.append(("services", deployment.describe()))
+
+
 @pytest.fixture(scope="module")
 def deployment(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory

@@ -171,12 +171,20 @@ class Deployment:
         self.project.skep("stack", "wait", "--timeout", f"{DEADLINE_S:.0f}s", self.recipe.name)
         self.check_writes()
 
+    def describe(self) -> str:
+        """Return the state of the services and their tasks, for debugging."""
+        commands = (("ps", "--no-trunc"), ("why",))
+        return "\n".join(
+            self.project.run("service", *words, service).stdout
+            for service in self.services
+            for words in commands
+        )
+
     def save_logs(self, directory: Path) -> None:
-        """Save the tasks' states and logs for debugging."""
+        """Save the tasks' logs for debugging."""
         for service in self.services:
-            commands = (("ps", "--no-trunc"), ("why",), ("logs", "--timestamps"))
-            outputs = [self.project.run("service", *words, service).stdout for words in commands]
-            (directory / f"{service}.log").write_text("\n".join(outputs))
+            logs = self.project.run("service", "logs", "--timestamps", service).stdout
+            (directory / f"{service}.log").write_text(logs)
 
 
 @contextlib.contextmanager

@@ -36,8 +36,8 @@ class Scenarios:
         deployment.check_recovered()
         for node in deployment.nodes:
             assert deployment.list_containers(node)
-        node = deployment.project.skep("node", "inspect", "--pretty", deployment.nodes[0].name)
-        assert re.search(r"Data plane: +kernel", node), node
+        details = deployment.project.skep("node", "inspect", "--pretty", deployment.nodes[0].name)
+        assert re.search(r"Data plane: +kernel", details), details
 
     def test_rolling_update(self, deployment: Deployment) -> None:
         before = deployment.list_containers()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.recipes import postgres
 from tests.recipes.deployment import Deployment
 from tests.recipes.scenarios import ScenariosWithPowerCut
+from tests.recipes.writer import ClientError
 
 RECIPE = postgres.RECIPE
 
@@ -12,11 +15,16 @@ RECIPE = postgres.RECIPE
 class TestPostgres(ScenariosWithPowerCut):
     """Patroni and its etcd cluster, with a client that connects to `leader.pg`."""
 
+    def test_only_members_may_control_patroni(self, deployment: Deployment) -> None:
+        with pytest.raises(ClientError, match="403"):
+            deployment.writer.call("reload")
+
     def test_switchover(self, deployment: Deployment) -> None:
         timeline = deployment.ask("get_timeline")
         postgres.switch_over(deployment)
         deployment.check_recovered()
         assert deployment.ask("get_timeline") == timeline + 1
+        assert "Leader" in deployment.project.skep("exec", "postgres_pg.1", "patronictl", "list")
 
     def test_rolling_update(self, deployment: Deployment) -> None:
         timeline = deployment.ask("get_timeline")

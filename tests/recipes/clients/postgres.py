@@ -56,6 +56,11 @@ def get_timeline() -> int:
     return int(_get_status("leader.pg", "primary")["timeline"])
 
 
+def reload() -> None:
+    """Call an administrative endpoint of Patroni."""
+    urllib.request.urlopen("http://leader.pg:8008/reload", b"", timeout=2).close()
+
+
 def _get_status(host: str, path: str) -> Any:
     with urllib.request.urlopen(f"http://{host}:8008/{path}", timeout=2) as response:
         return json.load(response)
