@@ -34,7 +34,7 @@ def connection(**changes: int) -> Connection:
         "received_ms": 14_000,
         "acknowledged_ms": 10_000,
     }
-    return Connection(is_internal=False, **(defaults | changes))
+    return Connection(is_internal=False, host="", remote_host="", **(defaults | changes))
 
 
 @pytest.mark.parametrize(
