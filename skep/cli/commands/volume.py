@@ -30,7 +30,6 @@ from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.files import VolumeView
 from skep.domain.rows.objects import Revision, Task, Volume
 from skep.domain.rows.pool import StorageView
-from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import BACKUP_LABEL, LOCAL, SHARED
 from skep.explain.text import megabytes
@@ -296,8 +295,7 @@ async def _choose_task(
     running = {
         task.revision: task
         for task in tasks[::-1]
-        if task.status.state is TaskState.RUNNING
-        and _has_files(task, service.spec, volume, node_id)
+        if task.status.is_up and _has_files(task, service.spec, volume, node_id)
     }
     for revision in revisions:
         if task := running.get(revision.task_revision or revision.number):
