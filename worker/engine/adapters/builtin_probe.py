@@ -39,8 +39,8 @@ async def run(
         sockets = await _open(work, task, target.port)
     except PermissionError:
         raise Retryable(
-            "the agent is not permitted to access the task's network; run the agent as root, or "
-            "use a command instead of a built-in probe"
+            "the agent is not permitted to access the task's network; run it as root with the "
+            "current systemd unit (RestrictNamespaces=net), or use a command instead"
         ) from None
     except (OSError, RuntimeError) as error:  # RuntimeError: no thread could be started.
         raise Retryable(str(error)) from None

@@ -11,7 +11,7 @@ from aiohttp.http import HttpProcessingError
 from yarl import URL
 
 from skep.domain.spec.probes import ProbeTarget
-from skep.worker.engine.adapters.probe_sockets import BoundedSocket
+from skep.worker.engine.adapters.probe_sockets import RECEIVE_LIMIT_BYTES, BoundedSocket
 
 BODY_LIMIT_BYTES = 10 * 1024
 # The start of a failed response's body usually contains the error and is shown to users.
@@ -36,6 +36,8 @@ async def get(client: BoundedSocket, address: str, target: ProbeTarget) -> str |
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,
         trust_env=False,
+        # The default of 8 KiB is too small for some Content-Security-Policy and Link headers.
+        max_field_size=RECEIVE_LIMIT_BYTES,
     )
     try:
         async with (

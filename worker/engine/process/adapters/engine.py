@@ -196,7 +196,7 @@ class ProcessEngine:
             failure = await builtin_probe.run(clock, self._work, probed, health)
         else:
             failure = await self._run_check_command(task, health)
-        return failure or await openfiles.scan_once(task, self._work, self._env.clock)
+        return failure or await openfiles.scan_once(task, health.test, self._work, self._env.clock)
 
     async def _run_check_command(self, task: TrackedTask, health: HealthCheck) -> str | None:
         field, values = "spec.task.run.health.test", task.record.values

@@ -29,14 +29,17 @@ PATH_LIMIT = 200
 DATABASES = ("postgres", "redis-server", "valkey-server")
 
 
-async def scan_once(task: TrackedTask, work: BackgroundWork, clock: Clock) -> Healthy | None:
-    """Scan a healthy task for writes outside its volumes.
+async def scan_once(
+    task: TrackedTask, test: tuple[str, ...], work: BackgroundWork, clock: Clock
+) -> Healthy | None:
+    """Scan a task that has passed a check for writes outside its volumes.
 
-    Each task is scanned only once, and later calls return None.
+    A task is scanned once for each of its checks, because it may be healthy long before it opens
+    its files and becomes ready. Later calls return None.
     """
-    if task.is_scanned or task.main is None:
+    if test in task.scanned_tests or task.main is None:
         return None
-    task.is_scanned = True
+    task.scanned_tests.add(test)
     # This must never fail a healthy task. TimeoutError is a subclass of OSError.
     with contextlib.suppress(OSError):
         searching = work.in_thread(find_written_file, task.record, task.main)
@@ -70,17 +73,17 @@ def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
 
     The descriptor is None for a working directory.
     """
-    for pid in sorted(list_task_pids(main)):
+    for pid in sorted(list_task_pids(main.pid)):
         yield pid, None
         with contextlib.suppress(OSError):
             yield from ((pid, fd) for fd in os.listdir(f"/proc/{pid}/fd"))
 
 
-def list_task_pids(main: MainProcess) -> set[int]:
-    """Return a task's PIDs, including children in other sessions, such as PostgreSQL backends."""
+def list_task_pids(*roots: int) -> set[int]:
+    """Return PIDs with their descendants, also in other sessions, such as PostgreSQL backends."""
     stats = procfs.all_stats()
     pids: set[int] = set()
-    new_pids = {main.pid}
+    new_pids = set(roots)
     while new_pids:
         pids |= new_pids
         new_pids = {s.pid for s in stats if s.parent in pids or s.session in pids} - pids

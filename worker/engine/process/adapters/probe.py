@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from skep.runtime.env import Clock
 from skep.worker.engine.adapters.probe_sockets import ProbedTask
 from skep.worker.engine.core.check_output import classify_failure
-from skep.worker.engine.process.adapters import openfiles, pids
+from skep.worker.engine.process.adapters import openfiles, pids, proc
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import Tools, exec_command
@@ -41,7 +41,13 @@ def describe(task: TrackedTask) -> ProbedTask:
     """Return the network and the processes of a running task, for a built-in probe."""
 
     def list_pids() -> list[int]:
-        return sorted(openfiles.list_task_pids(task.main)) if task.main else []
+        if task.main is None:
+            return []
+        if (shim := proc.open_shim(task.main)) is None:
+            return sorted(openfiles.list_task_pids(task.main.pid))
+        os.close(shim)
+        # In a PID namespace, the shim adopts the servers that detach from the main process.
+        return sorted(openfiles.list_task_pids(task.main.pid, task.main.shim_pid))
 
     namespace = task.record.namespace
     return ProbedTask(

@@ -37,8 +37,8 @@ class TrackedTask:
     """The background task that runs `stop`, which all callers wait for."""
     problem: str = ""
     """The reason the task must be replaced, if its record is unreadable."""
-    is_scanned: bool = False
-    """Whether `openfiles.scan_once` has run for this task."""
+    scanned_tests: set[tuple[str, ...]] = field(default_factory=set)
+    """The checks after whose first success `openfiles.scan_once` has run."""
     known_listeners: set[int] = field(default_factory=set)
     """Inodes of the listening sockets that built-in probes have attributed to the task."""
     stdio: Stdio | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Retryable
 from skep.worker.engine.core.check_output import NotExecutable
@@ -34,6 +36,7 @@ OK = b"HTTP/1.1 200 OK\r\n"
 RESPONSES = {
     b"/a%2Fb?c=d": lambda: [OK + b"Content-Length: 0\r\n\r\n"],
     b"/newlines": lambda: [b"HTTP/1.1 200 OK\nContent-Length: 0\n\n"],
+    b"/policy": lambda: [OK + b"Policy: " + b"x" * 20000 + b"\r\nContent-Length: 0\r\n\r\n"],
     b"/error": lambda: [b"HTTP/1.1 503 No\r\nContent-Length: 13\r\n\r\nno\x1b\nquorum\r\n\r"],
     b"/redirect": lambda: [b"HTTP/1.1 302 Found\r\nLocation: /error\r\nContent-Length: 0\r\n\r\n"],
     b"/long-body": lambda: itertools.chain([OK + b"\r\n"], itertools.repeat(b"x" * 4096)),
@@ -82,7 +85,7 @@ def test_http_responses(
     async def body(harness: Harness) -> None:
         await serve(harness, "127.0.0.1", port)
         monkeypatch.delattr(probe_module, "spawn")
-        for path in ("/a%2Fb?c=d", "/newlines", "/redirect", "/long-body"):
+        for path in ("/a%2Fb?c=d", "/newlines", "/policy", "/redirect", "/long-body"):
             assert await probe(harness, "HTTP", f"{port}{path}") is None, path
         for path, output in {
             "/error": "HTTP status 503: no quorum",
@@ -109,6 +112,19 @@ def test_task_is_found_at_any_address(tmp_path: Path, foreign: socket.socket, ad
         await serve(harness, address, port)
         assert await probe(harness, "TCP", str(port)) is None
         assert await probe(harness, "HTTP", f"{port}/newlines") is None
+
+    run_with_harness(tmp_path, body)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="PID namespaces require root")
+def test_server_that_detaches_is_found(tmp_path: Path, foreign: socket.socket) -> None:
+    async def body(harness: Harness) -> None:
+        port, python = str(foreign.getsockname()[1]), os.path.realpath(sys.executable)
+        server = (python, "-uISc", SERVER.replace('open(marker, "w").close()', "print(marker)"))
+        command = ("sh", "-c", 'setsid --fork "$@"; exec sleep 1000', "sh", *server)
+        await harness.run("t1", *command, "127.0.0.2", port, "up", user="nobody", uid=TASK_UIDS[0])
+        await eventually(lambda: "up" in harness.output("t1"))
+        assert await probe(harness, "TCP", port) is None
 
     run_with_harness(tmp_path, body)
 

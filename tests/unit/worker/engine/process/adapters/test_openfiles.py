@@ -46,3 +46,18 @@ def test_first_healthy_probe_reports_written_file(
         assert await harness.engine.probe(TaskId(TASK), test) is None
 
     run_with_harness(tmp_path / "engine", body)
+
+
+def test_file_that_is_opened_after_the_first_health_check_is_found(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    line = "until test -e go; do sleep 0.01; done; exec 5<>db; touch ready; exec sleep 1000"
+    waiting = "touch go; until test -e ready; do sleep 0.01; done"
+
+    async def body(harness: Harness) -> None:
+        await harness.run(TASK, "sh", "-c", line, working_dir=str(data))
+        for command, expected in (("true", None), (waiting, Healthy(written_file=f"{data}/db"))):
+            check = HealthCheck(test=("CMD-SHELL", command), timeout_ns=20 * SECOND_NS)
+            assert await harness.engine.probe(TaskId(TASK), check) == expected
+
+    run_with_harness(tmp_path / "engine", body)
