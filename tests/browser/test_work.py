@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from pathlib import Path
 
 import yaml
@@ -187,3 +188,31 @@ def test_manager_hosted_ui_survives_leader_failure(window: Browser, shared: Loca
     window.open(link)
     window.sees("Login required", "This link is invalid or has expired", "skep ui --link")
     window.errors()
+
+
+def test_unready_tasks_differ_from_unhealthy_tasks(page: Browser, shared: LocalCluster) -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        markers = Path(directory)
+        markers.chmod(0o755)
+        check = {"interval": "200ms", "retries": 1}
+        service = {
+            "command": "sleep 1000",
+            "healthcheck": {"test": f"test ! -e {markers}/hung", **check},
+            "x-ready": {"test": f"! cat {markers}/problem", **check},
+            "x-members": {"leader": "test {{.Task.Slot}} = 2"},
+            "deploy": {"replicas": 2, "restart_policy": {"condition": "none"}},
+        }
+        (markers / "pair.yml").write_text(yaml.safe_dump({"services": {"db": service}}))
+        shared.sdk.stacks.deploy_file(markers / "pair.yml")
+        shared.sdk.stacks.wait("pair", timeout_s=60)
+        page.click("pair_db")
+        page.sees("2 of 2 running", "running (leader)", within="main")
+        (markers / "problem").write_text("<b>no quorum</b>")
+        page.sees("0 of 2 running", "not ready (leader)", "<b>no quorum</b>", within="main")
+        assert "unhealthy" not in page.text("main")
+        # One task is killed immediately, and the other waits for its turn.
+        (markers / "hung").touch()
+        page.sees("unhealthy", within="main .look.unhealthy")
+        assert page.run("return document.querySelector('main .look.unready')") is None
+        page.click("Stacks")
+        shared.sdk.stacks.remove("pair")
