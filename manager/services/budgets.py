@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from skep.domain.base import ServiceId
+from skep.domain.base import ServiceId, replace
 from skep.domain.members import budget_of
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack
@@ -21,7 +21,8 @@ def find_budget(view: View, service: Service) -> DisruptionBudget | None:
     """Return the budget that applies to a service now, or None if there is none.
 
     A budget applies from the start of the deploy that adds it, even if the service is still waiting
-    for a dependency, and until the end of the rollback that removes it.
+    for a dependency, and until the end of the rollback that removes it. A default budget also
+    lasts until the end of an update, which may remove it unintentionally, as by scaling down.
     """
     budgets = [budget for spec in _specs_in_effect(view, service) if (budget := budget_of(spec))]
     return next((budget for budget in budgets if budget.group), budgets[0] if budgets else None)
@@ -34,6 +35,10 @@ def _specs_in_effect(view: View, service: Service) -> Iterator[ServiceSpec]:
         abandoned = view.get(Revision, revision_id(service.id, update.revision))
         if abandoned is not None:
             yield abandoned.spec
+    elif update is not None and (update.state.is_active or update.state.is_paused):
+        base = view.get(Revision, revision_id(service.id, update.base_revision))
+        if base is not None:
+            yield replace(base.spec, disruption_budget=None)
     stack = view.get(Stack, service.stack_id or "")
     if stack is not None:
         yield from (spec for spec in _pending_specs(stack) if spec.name == service.name)

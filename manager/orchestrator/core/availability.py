@@ -51,7 +51,7 @@ def is_available(snapshot: Snapshot, task: Task) -> bool:
 
 
 def list_members(snapshot: Snapshot, since_ns: int) -> Iterator[Member]:
-    """Yield a service's slots, except for those that it is scaling down.
+    """Yield a service's slots. Those that it is scaling down are unavailable until they exit.
 
     Only tasks whose node has been in contact since `since_ns` count as available.
     """
@@ -71,11 +71,21 @@ def list_members(snapshot: Snapshot, since_ns: int) -> Iterator[Member]:
                 members[number] = slot
         for node in drained.values():
             yield Member(f"{name}.{node.id}", None, f"node {node.name} is drained")
+    leaving = (t for t in snapshot.tasks if t.slot not in members and t.slot not in desired.missing)
+    for task in leaving:
+        # The cluster may count the member toward its quorum until it has finished leaving.
+        is_up = task.healthy_at_ns is not None and not task.is_terminal
+        if is_up and snapshot.loss_reason(task) is None and not _is_drained_slot(snapshot, task):
+            yield Member(task.name, None, STOPPING)
     for slot in members.values():
         yield _member(snapshot, slot, since_ns)
     problem = "its service is stopped" if snapshot.service.is_stopped else "not created yet"
     for number, node_id in desired.missing.items():
         yield Member(f"{name}.{node_id or number}", None, problem)
+
+
+def _is_drained_slot(snapshot: Snapshot, task: Task) -> bool:
+    return task.pinned_node_id is not None and snapshot.is_draining(task)
 
 
 def _member(snapshot: Snapshot, slot: Slot, since_ns: int) -> Member:
@@ -100,7 +110,8 @@ def _doubt(snapshot: Snapshot, task: Task, since_ns: int) -> str:
         return f"node {node} has not reported to the leader"
     if has_missed_heartbeat(silent_ns or 0):
         return f"node {node} has missed a heartbeat"
-    if task.steady_after_ns:
+    # Don't wait for the task to be marked as steady, which does not happen if it has a successor.
+    if task.steady_after_ns and snapshot.now_ns < (task.healthy_at_ns or 0) + task.steady_after_ns:
         return "it keeps restarting"
     return AWAITING_HEARTBEAT if predates(snapshot.now_ns - (silent_ns or 0), since_ns) else ""
 

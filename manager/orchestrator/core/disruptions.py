@@ -100,6 +100,12 @@ class Ledger:
         return f"{', '.join(missing)}, and {rule}" if missing else rule
 
     @property
+    def is_exceeded(self) -> bool:
+        """Whether more slots are unavailable than the budget allows."""
+        problems = self._unavailable.values()
+        return sum(problem != availability.AWAITING_HEARTBEAT for problem in problems) > self._limit
+
+    @property
     def is_transient(self) -> bool:
         """Whether the budget will normally allow another stop without an operator."""
         return (

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.domain.members import find_leader
+from skep.domain.rows.objects import Task
 from skep.domain.rows.updates import UpdateStatus
 from skep.manager.orchestrator.core.availability import is_available
+from skep.manager.orchestrator.core.disruptions import Ledger
 from skep.manager.orchestrator.core.progress import HELD_BACK, Phase, SlotUpdate
 from skep.manager.orchestrator.core.slots import Slot
 from skep.manager.orchestrator.core.snapshot import Snapshot
@@ -24,7 +26,13 @@ def deferred_leader_slot(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> i
         return None
     others = (update for update in updates if update.slot.number != leader.slot)
     is_deferred = any(update.phase in _UNFINISHED for update in others)
-    return leader.slot if is_deferred or any(map(_goes_first, snapshot.budget_peers())) else None
+    # A forced update must not wait for an update that the budget can block.
+    peers = (p for p in snapshot.budget_peers() if _is_forced(p) or not _is_forced(snapshot))
+    return leader.slot if is_deferred or any(map(_goes_first, peers)) else None
+
+
+def _is_forced(snapshot: Snapshot) -> bool:
+    return snapshot.service.update is not None and snapshot.service.update.ignores_budget
 
 
 def _goes_first(peer: Snapshot) -> bool:
@@ -53,3 +61,22 @@ def find_stranded(snapshot: Snapshot, status: UpdateStatus, outdated: Sequence[S
             slot.current.healthy_at_ns is None or slot.current.updated_at_ns <= status.started_at_ns
         )
     ]
+
+
+def find_unreachable(snapshot: Snapshot, outdated: Sequence[Slot]) -> frozenset[int]:
+    """Return the slots on lost nodes that an update must leave alone for now.
+
+    These members may only be cut off from the managers, and cannot be replaced on another node. If
+    more of them were told to stop than the budget allows, they would all stop on reconnecting.
+    """
+
+    def may_be_serving(task: Task) -> bool:
+        is_lost = task.node_id in snapshot.nodes and snapshot.loss_reason(task) is not None
+        if not (is_lost and task.is_wanted and task.status.is_available):
+            return False
+        return snapshot.forbids_overlap(task) and snapshot.is_pinned(task)
+
+    if not outdated or snapshot.budget() is None or _is_forced(snapshot):
+        return frozenset()
+    lost = frozenset(slot.number for slot in outdated if any(map(may_be_serving, slot.tasks)))
+    return lost if lost and Ledger(snapshot).is_exceeded else frozenset()

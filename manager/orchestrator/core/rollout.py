@@ -29,7 +29,11 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.manager.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
-from skep.manager.orchestrator.core.member_order import deferred_leader_slot, find_stranded
+from skep.manager.orchestrator.core.member_order import (
+    deferred_leader_slot,
+    find_stranded,
+    find_unreachable,
+)
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import (
     HELD_BACK,
@@ -238,7 +242,11 @@ def _update_next_slots(
             _update_slot(snapshot, slot, status.policy, plan)
             changed.add(slot.number)
     leader = deferred_leader_slot(snapshot, updates)
-    remaining = [slot for slot in outdated if slot.number not in changed and slot.number != leader]
+    unreachable = find_unreachable(snapshot, outdated)
+    if unreachable:
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
+    skipped = {leader, *changed, *unreachable}
+    remaining = [slot for slot in outdated if slot.number not in skipped]
     on_trial = created if status.is_unproven else 0
     handed_over = _hand_over(snapshot, status, updates, plan, on_trial)
     changed |= handed_over

@@ -19,6 +19,7 @@ from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.state import problems
+from skep.manager.orchestrator.core.slots import is_running
 from skep.manager.resources.core.readiness import unready_tasks
 from skep.manager.resources.core.status import service_view
 from skep.manager.services.revisions import needs_new_tasks
@@ -182,10 +183,16 @@ class DependencyChecker:
             return True
         if status.phase is not Phase.STARTING or not status.running:
             return False
-        if status.service.budget_wait:
-            return True  # A drain or restart is waiting, which says nothing about this update.
         tasks = self._view.tasks_of_service(status.service.id)
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
+        if status.service.budget_wait:
+            # A drain or restart is waiting. Its successors say nothing about this update.
+            serving = {
+                task.slot
+                for task in self._view.tasks_of_service(status.service.id)
+                if is_running(task)
+            }
+            return all(task.slot in serving or _has_no_node(task) for task in pending)
         return bool(pending) and all(map(_has_no_node, pending))
 
     def _unready_tasks(self, status: ServiceView) -> list[Task]:
