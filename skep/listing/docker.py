@@ -71,12 +71,12 @@ def task_counts(*, running: int, desired: int, completed: int) -> dict[str, int]
     return {"RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed}
 
 
-def update_status(update: UpdateStatus) -> dict[str, Any]:
+def update_status(update: UpdateStatus, budget_wait: str) -> dict[str, Any]:
     """Return the `UpdateStatus` of a service. `CompletedAt` is omitted until the update ends."""
     status = {
         "State": update.state.value,
         "StartedAt": timestamp(update.started_at_ns),
-        "Message": update.message,
+        "Message": budget_wait if budget_wait and update.state.is_active else update.message,
     }
     if update.finished_at_ns is not None:
         status["CompletedAt"] = timestamp(update.finished_at_ns)
@@ -149,7 +149,7 @@ def inspect_service(view: ServiceView) -> dict[str, Any]:
         ),
     }
     if service.update is not None:
-        status = update_status(service.update)
+        status = update_status(service.update, service.budget_wait)
         # A template fails on a missing field, so `CompletedAt` is always present.
         keys = ("State", "StartedAt", "CompletedAt", "Message")
         fields["UpdateStatus"] = {key: status.get(key) for key in keys}

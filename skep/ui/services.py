@@ -7,6 +7,7 @@ import shlex
 from skep.client import Cluster
 from skep.client.convergence import is_paused
 from skep.domain.base import pairs, replace
+from skep.domain.members import budget_of
 from skep.domain.releases import needs_steps
 from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
@@ -63,8 +64,11 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
 async def restart(cluster: Cluster, params: Params) -> Plan:
     """Plan a restart of one task."""
     task = await cluster.tasks.get(require_str(params, "ref"))
+    effect = f"{task.name} will be stopped as soon as its replacement is ready"
+    if budget_of((await cluster.services.get(task.service_id)).service.spec) is not None:
+        effect += " and its disruption budget allows it"
     return Plan(
-        effects=(f"{task.name} will be stopped as soon as its replacement is ready",),
+        effects=(effect,),
         apply=lambda: cluster.tasks.restart(task.id),
     )
 

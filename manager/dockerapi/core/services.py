@@ -39,7 +39,7 @@ def service_object(
     if previous is not None:
         result["PreviousSpec"] = docker_spec(view, previous.spec, stack).service
     if service.update is not None and not _is_superseded(view, service, service.update):
-        result["UpdateStatus"] = update_status(service.update)
+        result["UpdateStatus"] = update_status(service.update, service.budget_wait)
     if service.spec.mode.is_job:
         result["JobStatus"] = job_status(service.job or JobStatus())
     return result

@@ -75,6 +75,13 @@ def test_updated_service_has_its_previous_spec(cluster: SmallCluster) -> None:
     assert obj["UpdateStatus"]["State"] == "updating"
 
 
+def test_blocked_update_says_what_it_waits_for(cluster: SmallCluster) -> None:
+    cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
+    cluster.change(cluster.service(), budget_wait="waiting to stop web.1")
+    status = as_json(service_object(cluster.tables, cluster.service()))["UpdateStatus"]
+    assert (status["State"], status["Message"]) == ("updating", "waiting to stop web.1")
+
+
 def test_update_status_is_shown_until_next_change(cluster: SmallCluster) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
     service = cluster.service()
