@@ -112,3 +112,13 @@ def test_forced_update_of_the_leader_does_not_wait_for_a_blocked_service() -> No
     run_for(stage, 3)
     tasks = serving(stage, *groups.NAMES)
     assert {name: task.revision for name, task in tasks.items()} == {"shop_a.1": 2, "shop_b.1": 1}
+
+
+def test_new_slot_of_a_numbered_service_leaves_a_restarting_member_its_node() -> None:
+    stage = start(members())
+    stage.update(members(replicas=4))
+    run_for(stage, 1)
+    stage.report(serving(stage)["db.3"], TaskState.FAILED, "exit 1")
+    stage.remove_task(serving(stage)["db.2"].id)
+    run_for(stage, 10)
+    assert sorted(serving(stage)) == ["db.1", "db.2", "db.3"]

@@ -6,6 +6,7 @@ import functools
 from collections.abc import Iterable
 
 from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.members import is_numbered
 from skep.domain.own_names import needs_task_dns
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task, Volume
@@ -95,7 +96,9 @@ class RequirementsReader:
         requirements = TaskRequirements(
             task, spec.task, tuple(host_ports), awaits_port, is_encrypted
         )
-        if spec.has_members and spec.task.placement.max_replicas_per_node == 1:
+        if spec.task.placement.max_replicas_per_node == 1 and (
+            spec.has_members or is_numbered(spec)
+        ):
             names = tuple(item.name for item in writable_storage_of(spec) if item.is_local)
             requirements = replace(requirements, member_volumes=names, member_count=spec.replicas)
         return replace(requirements, needs_task_dns=True) if needs_task_dns(spec) else requirements
