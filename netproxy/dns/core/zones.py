@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import functools
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -22,6 +22,8 @@ from skep.netproxy.dns.core.wire import a_record
 ROTATION_LIMIT = 4096
 # Larger than the number of tasks and services in a cluster. Each entry uses about 100 bytes.
 ADDRESS_CACHE_SIZE = 100_000
+# The ID of a zone that is limited to one stack is the network's ID, this character and the stack.
+STACK_SEPARATOR = "/"
 
 
 class Record(Struct, frozen=True, kw_only=True):
@@ -39,7 +41,7 @@ class Record(Struct, frozen=True, kw_only=True):
     pointer: str = ""
     """If set, PTR queries for the addresses return exactly this name. Requires `reverse`."""
     is_fallback: bool = False
-    """Whether the record applies only if the name has no other meaning in any zone of the scope."""
+    """Whether the record yields to other meanings of the name in the scope; see `select_match`."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -230,6 +232,21 @@ def key_of(name: str) -> str:
     return name.lower().removesuffix(".")
 
 
+def select_match(matches: Sequence[tuple[str, Record]]) -> int | None:
+    """Return the index of the record to respond with, given (zone ID, record) in search order.
+
+    A fallback yields to later records, except that a fallback of the client's own stack never
+    yields to another stack. Otherwise any service on a shared network could take `leader.db`.
+    """
+    if not matches:
+        return None
+    is_own = STACK_SEPARATOR in matches[0][0]
+    for index, (zone_id, record) in enumerate(matches):
+        if not record.is_fallback and (not is_own or STACK_SEPARATOR in zone_id):
+            return index
+    return 0
+
+
 def merge(records: Iterable[Record]) -> dict[str, Record]:
     """Index records by lookup key, merging duplicate names and addresses."""
     merged: dict[str, Record] = {}
@@ -321,21 +338,21 @@ class ZoneStore:
         return (Outcome.FORWARD if is_external and view.scope.forwards else Outcome.UNKNOWN), None
 
     def _find(self, view: ScopeState, name: str) -> Entry | None:
-        fallback = None
         for zone in self._zones(view):
-            entry = zone.entries.get(name)
-            if entry is not None:
+            if (entry := zone.entries.get(name)) is not None:
                 if not entry.record.is_fallback:
                     return entry
-                fallback = fallback or entry
-        for zone in self._zones(view):
-            if name.endswith(f".{zone.name}"):
-                entry = zone.entries.get(name[: -len(zone.name) - 1])
-                if entry is not None:
-                    if not entry.record.is_fallback:
-                        return entry
-                    fallback = fallback or entry
-        return fallback
+                break
+        zones = [(id_, self.zones[id_]) for id_ in view.scope.networks if id_ in self.zones]
+        found = [(id_, zone.entries.get(name)) for id_, zone in zones]
+        found += [
+            (id_, zone.entries.get(name[: -len(zone.name) - 1]))
+            for id_, zone in zones
+            if name.endswith(f".{zone.name}")
+        ]
+        matches = [(id_, entry) for id_, entry in found if entry is not None]
+        index = select_match([(id_, entry.record) for id_, entry in matches])
+        return None if index is None else matches[index][1]
 
     def find_address(self, view: ScopeState, address: str) -> tuple[Outcome, str | None]:
         """Reverse-resolve an address in a scope; see `Zone.name_of`."""

@@ -1,8 +1,8 @@
 """Builds `members.<service>` and `leader.<service>`.
 
 These records are fallbacks: any other meaning of the same name, on any of the client's networks,
-takes precedence. They exist for every service, even without addresses, so that a lookup never falls
-through to another stack's service.
+takes precedence, unless it would let one stack take the name from another. They exist for every
+service, even without addresses, so that a lookup never falls through to another stack's service.
 """
 
 from __future__ import annotations

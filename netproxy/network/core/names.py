@@ -19,7 +19,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 
 from skep.domain.base import NetworkId, ServiceId, TaskId
@@ -33,7 +33,14 @@ from skep.domain.spec.service import EndpointMode
 from skep.netproxy.core.addressing import Addressing, KernelAddressing
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge
+from skep.netproxy.dns.core.zones import (
+    STACK_SEPARATOR,
+    NetworkZone,
+    Record,
+    key_of,
+    merge,
+    select_match,
+)
 from skep.netproxy.network.core.member_names import (
     build_member_records,
     list_base_names,
@@ -227,13 +234,18 @@ class _Network:
         if not services:
             self._services.pop(key, None)
             del self._service_names[key]
+        hosts: Collection[Host] = self._hosts[key].values() if key in self._hosts else ()
+        bases = [names for names in services if key in names.members]
+        named = [names for names in bases if names.service_names[0] == key.partition(".")[2]]
+        if named and (stack := named[0].stack):
+            # Like `shop_db` itself, `leader.shop_db` cannot be taken by another stack.
+            services = [names for names in services if names.stack == stack]
+            hosts = [host for host in hosts if host.stack == stack]
         if records := [r for s in services for r in s.records(key, is_service_name=is_title)]:
             return merge(records)[key]
-        if key in self._hosts and (record := build_host_record(key, self._hosts[key].values())):
+        if hosts and (record := build_host_record(key, hosts)):
             return record
-        services = [names for names in services if key in names.members]
-        named = [names for names in services if names.service_names[0] == key.partition(".")[2]]
-        return merge_member_records(key, [(n.stack, n.members[key]) for n in named or services])
+        return merge_member_records(key, [(n.stack, n.members[key]) for n in named or bases])
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""
@@ -315,12 +327,12 @@ def _differing(before: Mapping[str, Record], after: Mapping[str, Record]) -> Ite
 
 def stack_zone(network_id: NetworkId, stack: str) -> NetworkId:
     """Return the ID of a stack's zone on a network, or the network ID if `stack` is empty."""
-    return NetworkId(f"{network_id}/{stack}") if stack else network_id
+    return NetworkId(f"{network_id}{STACK_SEPARATOR}{stack}") if stack else network_id
 
 
 def network_of(zone_id: NetworkId) -> tuple[NetworkId, str]:
     """Split a zone ID into its network and stack. This is the inverse of `stack_zone`."""
-    network_id, _, stack = zone_id.partition("/")
+    network_id, _, stack = zone_id.partition(STACK_SEPARATOR)
     return NetworkId(network_id), stack
 
 
@@ -344,8 +356,8 @@ def lookup(
         (zone_id, zone.records.get(key.removesuffix(f".{zone.name.lower()}")))
         for zone_id, zone in ordered
     ]
-    matches = ((zone_id, record) for zone_id, record in candidates if record is not None)
-    return min(matches, key=lambda match: match[1].is_fallback, default=None)
+    matches = [(zone_id, record) for zone_id, record in candidates if record is not None]
+    return None if (index := select_match(matches)) is None else matches[index]
 
 
 def owners(
@@ -379,4 +391,7 @@ def owners(
         if base in list_base_names(service, aliases):
             by_base.append((service, False))
     named = [owner for owner in by_base if owner[0].name.lower() == base]
+    if named and (stack := named[0][0].stack):
+        by_alias = [owner for owner in by_alias if owner[0].stack == stack]
+        by_host = [owner for owner in by_host if owner[0].stack == stack]
     return by_alias or by_host or named or by_base

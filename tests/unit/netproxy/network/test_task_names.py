@@ -222,12 +222,27 @@ def test_leader_is_never_ambiguous_or_from_another_stack() -> None:
 def test_existing_names_take_precedence_over_members_and_leader() -> None:
     cluster = db(task(1, status=LEADER))
     named = service("members.db", 5, front=("leader.db",))
-    client = Client(cluster, named, on="back front")
-    assert client.resolve("members.db") == client.resolve("leader.db") == at(105)
+    for client in (
+        Client(cluster, named, on="back front", stack=""),
+        Client(cluster, replace(named, stack="shop"), on="back front"),
+    ):
+        assert client.resolve("members.db") == client.resolve("leader.db") == at(105)
     # `leader.front` is the service `leader` on the network `front`.
     client = Client(service("leader", 6, front=()), service("front", 7, front=()), on="front")
     assert client.resolve("leader.front") == client.resolve("leader") == at(106)
     assert Client(cluster).resolve("members.example.com") is None
+
+
+@pytest.mark.parametrize("prefix", ["leader.", "members."])
+@pytest.mark.parametrize(("base", "stack"), [("db", "shop"), ("shop_db", "shop"), ("shop_db", "")])
+def test_another_stack_cannot_take_the_names(prefix: str, base: str, stack: str) -> None:
+    name, cluster = prefix + base, db(task(1, status=LEADER))
+    by_hostname = db(task(2), stack="blog", key="web", hostname=name)
+    attachment = NetworkAttachment(network_id=BACK.network_id, aliases=(name,))
+    by_alias = replace(db(task(2), stack="blog", key="web"), networks=(attachment,))
+    for other in (by_hostname, by_alias):
+        assert Client(cluster, other, stack=stack).resolve(name) == at(1)
+        assert owners(snapshot(cluster, other), BACK.network_id, name, stack) == [(cluster, False)]
 
 
 def test_names_are_scoped_to_their_network_on_both_data_planes() -> None:
