@@ -1,4 +1,4 @@
-"""Probes the nodes for the host paths of a stack before it is deployed or planned."""
+"""Probes the nodes for the host paths and volumes of a stack before it is deployed or planned."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from skep.domain.messages.paths import PathRequest, PathStatus
 from skep.domain.rows.nodes import Node, NodeState
 from skep.errors import Retryable
 from skep.manager.leader.client import LeaderClient, catch_up
+from skep.manager.stacks.core.foreign_volumes import volumes_to_probe
 from skep.manager.stacks.core.path_survey import NO_SURVEY, PathSurvey, can_probe, paths_to_probe
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
@@ -42,36 +43,40 @@ class PathProber:
     ) -> tuple[T, PathSurvey]:
         """Await `work`, and return its result with what the nodes report in the meantime.
 
-        Nodes are probed only for deploys by admins. Anyone else could otherwise learn which files
-        exist.
+        Paths are probed only for deploys by admins. Anyone else could otherwise learn which files
+        exist. Volumes are probed for everyone, because their names belong to the stack.
 
         Raises:
             CallError: The cluster has no quorum.
         """
         is_limited = caller is not None and caller.identity.role.is_limited
-        if is_limited or not isinstance(request, DeployStackRequest):
+        if not isinstance(request, DeployStackRequest):
             return await work, NO_SURVEY
-        if not paths_to_probe(self._store.tables, request.spec):
-            return await work, PathSurvey()
-        survey = self._env.spawn("paths", self._survey(request))
+        has_paths = not is_limited and paths_to_probe(self._store.tables, request.spec)
+        if not (has_paths or volumes_to_probe(self._store.tables, request.spec)):
+            return await work, PathSurvey(is_allowed=not is_limited)
+        survey = self._env.spawn("paths", self._survey(request, is_allowed=not is_limited))
         try:
             return await work, await survey
         finally:
             if not survey.cancel() and not survey.cancelled():
                 survey.exception()  # The error of `work` takes precedence.
 
-    async def _survey(self, request: DeployStackRequest) -> PathSurvey:
+    async def _survey(self, request: DeployStackRequest, *, is_allowed: bool) -> PathSurvey:
         await catch_up(self._store)
-        paths = paths_to_probe(self._store.tables, request.spec)
+        paths = paths_to_probe(self._store.tables, request.spec) if is_allowed else ()
+        names = volumes_to_probe(self._store.tables, request.spec)
+        volumes: dict[NodeId, tuple[str, ...]] = {}
         statuses: dict[NodeId, dict[str, PathStatus]] = {}
 
         async def query(node_id: NodeId) -> None:
             while node_id not in statuses:
-                message = PathRequest(request_id=self._env.ids.new_id(), paths=paths)
+                message = PathRequest(request_id=self._env.ids.new_id(), paths=paths, volumes=names)
                 with contextlib.suppress(Retryable):
                     if (sessions := self._leader.dispatcher) is not None:
                         response = await sessions.query_paths(node_id, message)
                         statuses[node_id] = dict(zip(paths, response.statuses, strict=False))
+                        volumes[node_id] = response.volumes
                         return
                 await self._env.clock.sleep(RETRY_INTERVAL_S)
 
@@ -88,4 +93,4 @@ class PathProber:
         finally:
             for task in queries:
                 task.cancel()
-        return PathSurvey(statuses=statuses)
+        return PathSurvey(statuses=statuses, is_allowed=is_allowed, volumes=volumes)

@@ -338,7 +338,8 @@ def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
     Pause the update instead if a rollback is impossible or would downgrade the service's data.
     """
     base = rollback_target(tx, service)
-    if base is not None and not downgrades.allows_downgrade(service.spec):
+    is_explicit = downgrades.allows_downgrade(service.spec)
+    if base is not None and not (is_explicit and downgrades.may_downgrade_to(tx, service, base)):
         base = downgrades.protected_revision(tx, service, base) or base
     if base is None:
         problem = "there is no previous spec"

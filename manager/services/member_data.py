@@ -1,6 +1,6 @@
 """Finds the data that a service has written, and records its writer when the service is removed.
 
-Volumes outlive their service. The record lets `skep.manager.resources.core.member_guard` protect
+Volumes outlive their service. The record lets `skep.manager.services.member_guard` protect
 them when the service is deployed again.
 """
 

@@ -122,7 +122,11 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     },
     "Cause": {"facts": Budget(length=8 * KIB, items=32, total=8000)},
     "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
-    "PathResponse": {"request_id": WORD, "statuses": Budget(items=PATHS_LIMIT)},
+    "PathResponse": {
+        "request_id": WORD,
+        "statuses": Budget(items=PATHS_LIMIT),
+        "volumes": Budget(length=1 * KIB, items=PATHS_LIMIT),
+    },
     "PathStatus": {"identity": WORD},
     "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
     "LogsHeader": _HEADER,

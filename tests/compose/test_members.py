@@ -104,10 +104,41 @@ def test_steps_in_the_error_keep_the_data(
     setting = f"name: {json.dumps(volume)}"
     assert f"set '{setting}'" in project.skep("deploy", stack, codes=REFUSED)
     write_stack(project, MEMBERS, THREE, volume=f"{{{setting}}}")
-    project.skep("deploy", stack)
+    assert "'replicas: 1'" in project.skep("deploy", stack, codes=REFUSED)
+    for keys in ((), (THREE,)):
+        write_stack(project, MEMBERS, *keys, volume=f"{{{setting}}}")
+        project.skep("deploy", stack)
     contents = [shell(project, f"{stack}_db.{n}", "cat /data/* || true") for n in (1, 2, 3)]
     assert ["precious" in content for content in contents] == [True, False, False]
     project.skep("stack", "rm", "--volumes", "--force", stack)
+
+
+def test_steps_in_the_error_keep_a_volume_from_compose(cluster: Cluster) -> None:
+    project, kept = cluster.project("moved"), "{name: moved_data}"
+    script = "echo precious > /data/row"
+    cluster.nodes[2].run(
+        "docker",
+        "run",
+        "--rm",
+        "--network=none",
+        "-v",
+        "moved_data:/data",
+        BUSYBOX,
+        "sh",
+        "-c",
+        script,
+    )
+    cluster.add_user("mover", "--role", "deployer", "--stacks", "moved")
+    for volume, flags in (("", ()), (kept, ()), ("", ("--context", "mover"))):
+        write_stack(project, MEMBERS, THREE, volume=volume)
+        assert "volume moved_data on n3" in project.skep("deploy", "moved", *flags, codes=REFUSED)
+    write_stack(project, "deploy: {placement: {constraints: [node.hostname == n3]}}")
+    project.skep("deploy", "moved")
+    for keys in ((), (THREE,)):
+        write_stack(project, MEMBERS, *keys, volume=kept)
+        project.skep("deploy", "moved")
+    assert shell(project, "moved_db.1", "cat /data/row") == "precious"
+    project.skep("stack", "rm", "--volumes", "--force", "moved")
 
 
 def test_partitioned_leader_loses_its_name_and_does_not_regain_it(cluster: Cluster) -> None:

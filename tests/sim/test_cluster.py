@@ -196,6 +196,13 @@ def test_disruption_budget_holds(jobs: dict[Job, Future[Any]], job: Job) -> None
     jobs[job].result()
 
 
+@pytest.mark.parametrize(
+    "job", [*_jobs_for("member-data", 0), *_jobs_for("failed-members", 0)], ids=_name
+)
+def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("everywhere", 3), ids=_name)
 def test_global_service_follows_node_changes(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

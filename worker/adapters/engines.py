@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from skep.domain.base import Struct, TaskId
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.spec.service import ENGINES, PROCESS
+from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
@@ -26,6 +29,9 @@ from skep.worker.storage.core.driver import DriverPlaces
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
     from skep.worker.images.adapters.node import NodeImages
+
+# The leader waits 2.5 s for a response.
+_VOLUMES_DEADLINE_S = 2.0
 
 
 class EngineSettings(Struct, frozen=True, kw_only=True):
@@ -67,7 +73,7 @@ class Engines:
             settings.process_user, self.storage, settings.launcher, bool(settings.docker)
         )
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
-        host_paths = _create_host_paths(env, settings)
+        self._clock, self._host_paths = env.clock, _create_host_paths(env, settings)
         self.docker: DockerEngine | None = None
         if settings.docker:
             self.docker = _create_docker_engine(env, settings, network, dependencies, self.storage)
@@ -82,8 +88,22 @@ class Engines:
             resolver,
             network,
             check_volumes=check,
-            probe_paths=host_paths.probe,
+            probe_paths=self._probe,
         )
+
+    async def _probe(self, request: PathRequest) -> PathResponse:
+        statuses = await self._host_paths.probe(request.paths)
+        found: list[str] = []
+
+        async def find_volumes(docker: DockerEngine) -> None:
+            for name in request.volumes:
+                if await docker.has_volume(name):
+                    found.append(name)
+
+        if self.docker is not None and request.volumes:
+            with contextlib.suppress(Retryable, TimeoutError):
+                await self._clock.within(_VOLUMES_DEADLINE_S, find_volumes(self.docker))
+        return PathResponse(request_id=request.request_id, statuses=statuses, volumes=tuple(found))
 
     async def _check_confined_program(self, task_id: TaskId) -> None:
         assert self.docker is not None

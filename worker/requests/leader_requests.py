@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
-from skep.domain.messages.paths import PathRequest, PathResponse, PathStatus
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
     ImageRequest,
     ImageResponse,
@@ -24,8 +24,8 @@ log = logging.getLogger(__name__)
 
 Respond = Callable[[WorkerMessage], None]
 
-ProbePaths = Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]]
-"""Returns the status of each host path, within a deadline."""
+ProbePaths = Callable[[PathRequest], Awaitable[PathResponse]]
+"""Inspects host paths and volumes, within a deadline."""
 
 
 class LeaderRequests:
@@ -73,8 +73,10 @@ class LeaderRequests:
         respond(WorkerMessage(image=await resolve_image(self._resolver, request)))
 
     async def _probe(self, request: PathRequest, respond: Respond) -> None:
-        statuses = () if self._probe_paths is None else await self._probe_paths(request.paths)
-        respond(WorkerMessage(paths=PathResponse(request_id=request.request_id, statuses=statuses)))
+        if self._probe_paths is None:
+            respond(WorkerMessage(paths=PathResponse(request_id=request.request_id)))
+        else:
+            respond(WorkerMessage(paths=await self._probe_paths(request)))
 
     def end_session(self) -> None:
         """Cancel all session-scoped requests.

@@ -47,6 +47,7 @@ from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retry_job
 from skep.manager.stacks.core import (
     docker_stacks,
+    foreign_volumes,
     partial_deploy,
     partial_rollback,
     previews,
@@ -114,6 +115,7 @@ def deploy_stack(
     written = {at: s for at, s in specs.items() if s.name in selected or not request.is_partial}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.is_rollback)
     if not request.is_rollback:
+        foreign_volumes.check(tx, request.spec.name, written, survey)
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, orphans)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)

@@ -21,6 +21,7 @@ from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
 from skep.domain.wire_text import NEVER_STARTED_MESSAGE
 from skep.manager.orchestrator.core.plan import Decision
+from skep.manager.services.member_guard import separates_from_data
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -45,6 +46,14 @@ def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
 def allows_downgrade(spec: ServiceSpec) -> bool:
     """Return whether a spec explicitly sets `failure_action: rollback`."""
     return spec.update.failure_action is FailureAction.ROLLBACK
+
+
+def may_downgrade_to(view: View, service: Service, target: Revision | None) -> bool:
+    """Return whether an explicit `failure_action: rollback` applies to a revision.
+
+    It accepts an older version of the program, but not other volumes or hostnames for members.
+    """
+    return target is None or not separates_from_data(view, service, target.spec)
 
 
 def protected_revision(view: View, service: Service, target: Revision | None) -> Revision | None:
@@ -72,9 +81,11 @@ def protected_task_revision(view: View, service: Service) -> int | None:
 
     Return None if the pre-update revision is safe to use.
     """
-    if service.update is None or allows_downgrade(service.spec):
+    if service.update is None:
         return None
     base = view.get(Revision, revision_id(service.id, service.update.base_revision))
+    if allows_downgrade(service.spec) and may_downgrade_to(view, service, base):
+        return None
     protected = protected_revision(view, service, base)
     return None if protected is None else _task_revision(protected)
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 
-from skep.domain.members import SLOT, expand_hostname
+from skep.domain.members import SLOT, expand_hostname, has_slot
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import writable_storage_of
-from skep.manager.resources.core.member_guard import DataGuard
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.member_data import may_mount
+from skep.manager.services.member_guard import DataGuard
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 
@@ -41,21 +41,26 @@ def check_members(
     """
     guard = DataGuard(view, stack, tuple(specs.values()), removed)
     for field, spec in specs.items():
-        guard.check(spec, field)
-        if not spec.has_members or is_rollback:
+        if problem := guard.find_problem(spec):
+            raise failed_precondition(f"service {spec.name!r} {problem}", f"{field}.has_members")
+        if is_rollback:
             continue
         current = view.named(Service, spec.name)
         old = current.spec if current is not None and current.spec.has_members else None
-        problem = ""
-        if old is None or spec.replicas > old.replicas or _placement(old) != _placement(spec):
-            problem = _find_node_shortage(view, spec) or _find_misplaced_data(
-                view, spec, is_new=not old
+        is_growing = old is None or spec.replicas > old.replicas
+        if spec.has_members and (is_growing or _placement(old or spec) != _placement(spec)):
+            problem = (
+                _find_node_shortage(view, spec)
+                or _find_misplaced_data(view, spec, is_new=not old)
+                or guard.find_early_growth(spec)
             )
-        if old is None or spec.replicas > old.replicas or _naming(old) != _naming(spec):
+        if spec.has_members and (is_growing or _naming(old or spec) != _naming(spec)):
             others = _list_neighbors(view, stack, specs.values(), removed)
             problem = problem or _find_name_conflict(spec, stack, others)
         if problem:
             raise failed_precondition(f"service {spec.name!r} {problem}", f"{field}.has_members")
+        if taken := _find_taken_name(view, spec, stack, current):
+            raise failed_precondition(f"service {spec.name!r} {taken}", f"{field}.task.networks")
 
 
 def _placement(spec: ServiceSpec) -> object:
@@ -128,6 +133,51 @@ def _list_neighbors(
             yield service.spec, stack_name(view, service)
 
 
+def _list_numbered_names(spec: ServiceSpec, stack: str) -> set[tuple[str, str]]:
+    """Return the (network, name) pairs of a service that could be the hostname of a member."""
+    hostname = expand_hostname(spec.task.run.container.hostname, spec.name, stack, 1)
+    return {
+        (use.network, name.lower().removesuffix("."))
+        for use in spec.task.networks
+        for name in (hostname, *use.aliases)
+        if any(map(str.isdigit, name))
+    }
+
+
+def _find_taken_name(view: View, spec: ServiceSpec, stack: str, current: Service | None) -> str:
+    """Describe a new hostname or alias that belongs to a member in another stack.
+
+    The member's peers would resolve it to this service whenever the member is between two tasks.
+    """
+    names = _list_numbered_names(spec, stack)
+    if current is not None:
+        names -= _list_numbered_names(current.spec, stack)
+    for service in view.all(Service) if names else ():
+        other = service.spec
+        if not other.has_members or service.is_removing or service is current:
+            continue
+        other_stack = stack_name(view, service)
+        if stack and other_stack == stack:
+            continue
+        networks = {use.network for use in other.task.networks}
+        shared = sorted(pair for pair in names if pair[0] in networks)
+        hostnames = _list_hostnames(other, other_stack) if shared else set()
+        for network, name in shared:
+            if name in hostnames:
+                return (
+                    f"would have the name {name} on network {network!r}, which belongs to a member "
+                    f"of service {other.name!r}; use another name, or separate networks"
+                )
+    return ""
+
+
+def _list_hostnames(spec: ServiceSpec, stack: str) -> set[str]:
+    """Return the hostnames of a service's members, if each has its own."""
+    template = spec.task.run.container.hostname
+    slots = range(1, spec.replicas + 1) if has_slot(template) else ()
+    return {expand_hostname(template, spec.name, stack, slot).lower() for slot in slots}
+
+
 def _find_name_conflict(
     spec: ServiceSpec, stack: str, others: Iterator[tuple[ServiceSpec, str]]
 ) -> str:
@@ -135,12 +185,9 @@ def _find_name_conflict(
 
     Members of unrelated clusters would otherwise connect to each other.
     """
-    template = spec.task.run.container.hostname
     networks = {use.network for use in spec.task.networks}
-    if ".Task.Slot" not in template:
+    if not (hostnames := _list_hostnames(spec, stack)):
         return ""
-    slots = range(1, spec.replicas + 1)
-    hostnames = {expand_hostname(template, spec.name, stack, slot).lower() for slot in slots}
     for other, other_stack in others:
         # The jobs of `pre_start` have the hostname of their service's first member.
         if other.name == spec.name or other.mode.is_job:

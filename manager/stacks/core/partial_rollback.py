@@ -27,6 +27,7 @@ from skep.manager.orchestrator.core.downgrades import (
     allows_downgrade,
     is_same_version,
     last_started,
+    may_downgrade_to,
     protected_revision,
 )
 from skep.manager.orchestrator.core.slots import is_running
@@ -192,7 +193,8 @@ def _retained_revision(
         # The update has only retried the version that an earlier rollback left in place.
         return current
     # The service may have rolled itself back already, so its own spec can be the previous one.
-    if allows_downgrade(_by_name(stack.spec.services).get(change.name, service.spec)):
+    is_explicit = allows_downgrade(_by_name(stack.spec.services).get(change.name, service.spec))
+    if is_explicit and may_downgrade_to(view, service, target):
         return None
     protected = protected_revision(view, service, target)
     if protected is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, lookup
@@ -24,6 +24,8 @@ class PathSurvey:
     """The status of each path, for the nodes that responded."""
     is_allowed: bool = True
     """Whether the caller may have nodes probed and paths created."""
+    volumes: Mapping[NodeId, Sequence[str]] = field(default_factory=dict)
+    """The volumes that nodes have in their engines, out of `volumes_to_probe`."""
 
     def status(self, node_id: NodeId, path: str) -> PathStatus:
         """Return the status of a path on a node, which is unknown if it was not reported."""

@@ -32,6 +32,8 @@ class PathRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     paths: tuple[str, ...] = ()
+    volumes: tuple[str, ...] = ()
+    """Names of volumes to look for in the node's container engine."""
 
 
 class PathStatus(Struct, frozen=True, kw_only=True):
@@ -47,3 +49,5 @@ class PathResponse(Struct, frozen=True, kw_only=True):
 
     request_id: str
     statuses: tuple[PathStatus, ...] = ()
+    volumes: tuple[str, ...] = ()
+    """The requested volumes that are known to exist."""

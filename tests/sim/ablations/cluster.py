@@ -50,6 +50,7 @@ from tests.sim.ablations import (
     identity,
     jobs,
     kills,
+    member_data,
     networks,
     permissions,
     readiness,
@@ -527,5 +528,6 @@ ABLATIONS = {
     **kills.KILLS,
     **permissions.PERMISSIONS,
     **budgets.BUDGETS,
+    **member_data.MEMBER_DATA,
     **stacks.STACKS,
 }

@@ -270,6 +270,9 @@ class UpdateChecker:
             # Storage is rolled back only on request, and an image's volume may be discovered late.
             tasks = self._tasks.get(new.id, {}).values()
             can_roll_back &= not has_writable_storage(new.spec, tasks)
+        if base is not None and (new.spec.has_members or base.spec.has_members):
+            # Even on request, members are not moved to other volumes.
+            can_roll_back &= base.spec.task.run.mounts == new.spec.task.run.mounts
         if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
             self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
 

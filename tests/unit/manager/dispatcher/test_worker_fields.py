@@ -107,7 +107,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         BOUNDED: "error",
         SCALAR: "is_local",
     },
-    "PathResponse": {MATCHED: "request_id", NESTED: "statuses"},
+    "PathResponse": {MATCHED: "request_id volumes", NESTED: "statuses"},
     "PathStatus": {SCALAR: "state", MATCHED: "identity"},
     "VolumeDeleted": {MATCHED: "id engine", BOUNDED: "problem"},
     "LogMessage": {NESTED: "header page"},

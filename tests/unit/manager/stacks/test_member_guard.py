@@ -19,7 +19,7 @@ from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import AnonymousMount, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, StackSpec
@@ -28,8 +28,12 @@ from skep.explain.storage import placement_notes
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.services import create_service, rollback_service, update_service
 from skep.manager.control.core.stacks import deploy_stack
+from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.volumes import describe_usage, remove_volume
 from skep.manager.services.member_data import record_writer
+from skep.manager.stacks.core.foreign_volumes import volumes_to_probe
+from skep.manager.stacks.core.partial_rollback import plan_rollback
+from skep.manager.stacks.core.path_survey import PathSurvey
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import begin, make_volume
 from tests.unit.stackfile.files import load
@@ -37,6 +41,7 @@ from tests.unit.stackfile.files import load
 MEMBERS = "x-members: true"
 THREE = "deploy: {replicas: 3}"
 PER_SLOT = '{name: "shop_data-{{.Task.Slot}}"}'
+KEPT = "{name: shop_data}"
 HOSTNAME = 'hostname: "db-{{.Task.Slot}}"'
 
 
@@ -77,6 +82,17 @@ class World:
         self.tx.create(make_volume(name, locations=places, **fields))
         self.settle()
 
+    def start(self, slot: int) -> Task:
+        """Create a running task of the service's current revision."""
+        row = replace(
+            task(self.new_id(), node_id=f"n{slot}", state=TaskState.RUNNING),
+            service_id=self.db.id,
+            slot=slot,
+            revision=self.db.task_revision,
+        )
+        self.tx.create(row)
+        return row
+
     def run_members(self) -> None:
         self.deploy(parse(MEMBERS, THREE))
         for slot in (1, 2, 3):
@@ -109,7 +125,82 @@ def test_adding_members_requires_the_name_of_the_existing_volume(
     message = world.reject(parse(MEMBERS, THREE, name=name), prune=True)
     assert "has data in volume shop_data, but would use shop_data-N" in message
     assert "set 'name: \"shop_data\"'" in message
-    world.deploy(parse(MEMBERS, THREE, name=name, volume="{name: shop_data}"), prune=True)
+    message = world.reject(parse(MEMBERS, THREE, name=name, volume=KEPT), prune=True)
+    assert "first deploy x-members with 'replicas: 1'" in message
+    for keys in ((), (THREE,)):
+        world.deploy(parse(MEMBERS, *keys, name=name, volume=KEPT), prune=True)
+
+
+def test_members_cannot_be_added_until_the_replica_with_data_is_a_member(world: World) -> None:
+    world.deploy(parse())
+    world.write("shop_data", 1)
+    old = world.start(1)
+    world.deploy(parse(MEMBERS, volume=KEPT))
+    message = world.reject(parse(MEMBERS, THREE, volume=KEPT))
+    assert "first finish the update that adds x-members with 'replicas: 1'" in message
+    world.tx.remove(Task, old.id)
+    world.start(1)
+    world.deploy(parse(MEMBERS, THREE, volume=KEPT))
+
+
+@pytest.mark.parametrize("volume", ["{name: all, driver: shared}", "{driver: shared}"])
+def test_new_members_can_start_together_on_shared_volumes(world: World, volume: str) -> None:
+    world.deploy(parse(MEMBERS, THREE, volume=volume))
+    assert world.db.spec.replicas == 3
+
+
+@pytest.mark.parametrize(("volume", "is_retained"), [("", True), (KEPT, False)])
+def test_requested_stack_rollback_does_not_return_to_an_empty_volume(
+    world: World, volume: str, is_retained: bool
+) -> None:
+    policy = "deploy: {update_config: {failure_action: rollback}}"
+    world.deploy(parse(policy))
+    world.settle()
+    world.deploy(parse(MEMBERS, policy, volume=volume))
+    place = VolumeLocation(service_name="shop_db", slot=1, node_id=NodeId("n1"))
+    world.tx.create(make_volume("shop_data" if volume else "shop_data-1", locations=(place,)))
+    world.start(1)
+    (stack,) = world.tx.all(Stack)
+    assert stack.update is not None
+    base = min(revisions_of(world.tx, stack), key=lambda row: row.number)
+    assert bool(plan_rollback(world.tx, stack, stack.update, base).retained) == is_retained
+
+
+@pytest.mark.parametrize(
+    ("volume", "holders", "outcome"),
+    [
+        ("", "n2", "use shop_data-N instead"),
+        ("", "n1 n2 n3", "use shop_data-N instead"),
+        (KEPT, "n2", "start other members without it"),
+        (KEPT, "n1 n2 n3", ""),
+        ("", "", ""),
+    ],
+)
+def test_volume_from_compose_is_not_ignored(
+    world: World, volume: str, holders: str, outcome: str
+) -> None:
+    spec = parse(MEMBERS, THREE, volume=volume)
+    names = volumes_to_probe(world.tx, spec)
+    survey = PathSurvey(volumes={NodeId(name): names for name in holders.split()})
+    request = DeployStackRequest(request_id="r", spec=spec)
+    if outcome:
+        with pytest.raises(CallError, match=f"which Skep did not create, but would {outcome}"):
+            deploy_stack(world.tx, request, world.new_id, survey)
+    else:
+        deploy_stack(world.tx, request, world.new_id, survey)
+        assert not volumes_to_probe(world.tx, spec)
+
+
+def test_nodes_are_not_asked_for_volumes_of_other_stacks(world: World) -> None:
+    assert not volumes_to_probe(world.tx, parse(MEMBERS, volume="{name: bank_data}"))
+
+
+def test_numbered_service_without_members_is_not_guarded(world: World) -> None:
+    world.deploy(parse(HOSTNAME, volume=PER_SLOT))
+    world.write("shop_data-1", 1)
+    world.deploy(parse("deploy: {replicas: 5}", HOSTNAME, volume=PER_SLOT))
+    world.deploy(parse("hostname: other"))
+    assert world.db.spec.task.placement.max_replicas_per_node is None
 
 
 def test_members_can_be_added_before_there_is_data(world: World) -> None:
@@ -291,17 +382,22 @@ def test_hostnames_must_be_unique_on_a_shared_network(world: World) -> None:
     assert "member named db-1, but service 'shop_db' has that name" in world.reject(bank)
 
 
+@pytest.mark.parametrize("name", ["db-2", "DB-3"])
+def test_another_stack_cannot_take_the_hostname_of_a_member(world: World, name: str) -> None:
+    spec = parse(MEMBERS, THREE)
+    world.deploy(spec)
+    plain = replace(with_value(parse().services[0], "task.run.mounts", ()), name="bank_web")
+    uses = tuple(replace(use, aliases=(name,)) for use in plain.task.networks)
+    for field, value in (("task.run.container.hostname", name), ("task.networks", uses)):
+        bank = StackSpec(name="bank", services=(with_value(plain, field, value),))
+        assert "belongs to a member of service 'shop_db'" in world.reject(bank)
+
+
 def test_volume_of_one_member_is_not_used_by_the_others(world: World) -> None:
     world.run_members()
     world.deploy(parse(MEMBERS, "deploy: {replicas: 2}"))
     world.settle()
-    running = replace(
-        task("t1", node_id="n1", state=TaskState.RUNNING),
-        service_id=world.db.id,
-        slot=1,
-        revision=world.db.task_revision,
-    )
-    world.tx.create(running)
+    world.start(1)
     volumes = sorted(world.tx.all(Volume), key=lambda volume: volume.name)
     assert [bool(describe_usage(world.tx, volume)) for volume in volumes] == [True, False, False]
     remove_volume(world.tx, RemoveRequest(request_id="r", ref="shop_data-3"))

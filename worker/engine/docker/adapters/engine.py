@@ -170,6 +170,10 @@ class DockerEngine:
             volumes.check_volume(as_mount(volume))
         return str(volume.get("Mountpoint") or "")
 
+    async def has_volume(self, name: str) -> bool:
+        """Return whether a volume exists. Raises Retryable on failure."""
+        return await volumes.inspect_volume(self._api, name) is not None
+
     async def is_admin_volume(self, name: str) -> bool:
         """Return whether a volume exists and is restricted to admins.
 

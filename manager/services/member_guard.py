@@ -24,8 +24,8 @@ from skep.domain.storage import (
     storage_of,
     writable_storage_of,
 )
-from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.member_data import SlotData, find_data, list_written_slots, may_mount
+from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.tables import View
 
 # Data cannot depend on a hostname that differs for each task.
@@ -46,14 +46,54 @@ class DataGuard:
         self._stack = stack
         self._specs = specs
 
-    def check(self, spec: ServiceSpec, field: str) -> None:
-        """Raise CallError if a spec would leave data behind, or use it under another hostname."""
-        service = self._view.named(Service, spec.name)
+    def find_problem(self, spec: ServiceSpec) -> str:
+        """Describe how a spec would separate its service from existing data, or return ""."""
         if spec.mode.is_job:
-            return
-        problems = self._check_change(service, spec) if service else self._check_new(spec)
-        if problem := next(problems, ""):
-            raise failed_precondition(f"service {spec.name!r} {problem}", f"{field}.has_members")
+            return ""
+        service = self._view.named(Service, spec.name)
+        return next(self._check_change(service, spec) if service else self._check_new(spec), "")
+
+    def find_early_growth(self, spec: ServiceSpec) -> str:
+        """Describe new members that would start before the existing data is part of a cluster.
+
+        An update starts new slots first. They could form an empty cluster, which the member that
+        has the data would then join, or be overwritten by.
+        """
+        service = self._view.named(Service, spec.name)
+        if service is None:
+            data = [
+                item
+                for item in self._unclaimed
+                if not item.writer.has_members
+                and _is_private(item, spec)
+                and (item.writer.service_name == spec.name or self._takes_over(spec, item))
+                and _writes(spec, item)
+            ]
+            count, step = len({item.slot for item in data}), "deploy x-members with"
+        elif spec.replicas <= service.spec.replicas:
+            return ""
+        elif not service.spec.has_members:
+            data = list(find_data(self._view, service, self._volumes))
+            count = max(service.spec.replicas, len({item.slot for item in data}))
+            step = "deploy x-members with"
+        elif self._has_former_tasks(service):
+            data = list(find_data(self._view, service, self._volumes))
+            count, step = service.spec.replicas, "finish the update that adds x-members with"
+        else:
+            return ""
+        if not data or spec.replicas <= count:
+            return ""
+        return (
+            f"has data in {data[0].name}, but its new members would start empty and could form a "
+            f"cluster without that data; first {step} 'replicas: {count}', and then add replicas"
+        )
+
+    def _has_former_tasks(self, service: Service) -> bool:
+        """Return whether a task that is meant to run predates the addition of `x-members`."""
+        tasks = self._view.tasks_of_service(service.id)
+        revisions = {task.revision for task in tasks if task.is_wanted} - {service.task_revision}
+        specs = (spec_of(self._view, service.id, number) for number in revisions)
+        return any(spec is not None and not spec.has_members for spec in specs)
 
     def _check_change(self, service: Service, spec: ServiceSpec) -> Iterator[str]:
         old = service.spec
@@ -264,6 +304,13 @@ class DataGuard:
         return advice
 
 
+def separates_from_data(view: View, service: Service, spec: ServiceSpec) -> bool:
+    """Return whether a manual rollback of a service to `spec` would be rejected."""
+    if not (service.spec.has_members or spec.has_members):
+        return False
+    return bool(DataGuard(view, stack_name(view, service), (spec,), ()).find_problem(spec))
+
+
 def _identity(spec: ServiceSpec) -> tuple[object, ...]:
     task = spec.task
     return task.run.mounts, task.run.container.hostname, task.scratch_volumes, task.engine
@@ -280,6 +327,14 @@ def _list_data(spec: ServiceSpec) -> list[Storage]:
 
 def _writes(spec: ServiceSpec, data: SlotData) -> bool:
     return any(may_mount(storage, data.name) for storage in writable_storage_of(spec))
+
+
+def _is_private(data: SlotData, spec: ServiceSpec) -> bool:
+    """Return whether data would belong to one member of a new service, and not to all of them."""
+    if data.volume is not None and data.volume.is_bind:
+        return data.writer.service_name == spec.name
+    is_shared = data.volume is None or data.volume.driver == SHARED
+    return not is_shared or all(storage.name != data.name for storage in storage_of(spec))
 
 
 def _is_anonymous(data: SlotData) -> bool:
