@@ -25,7 +25,8 @@ from tests.support.local_cluster import ROOT, eventually
 from tests.support.servers import Machine
 
 EXAMPLES = ROOT / "examples/clustered"
-DEADLINE_S = 120.0
+# A rolling update of RabbitMQ takes more than two minutes on a busy machine.
+DEADLINE_S = 240.0
 IS_FULL_SUITE = bool(os.environ.get("SKEP_TEST_RECIPES"))
 
 
@@ -47,6 +48,8 @@ class Recipe:
     """The files that the user creates next to compose.yaml, such as passwords or `.env`."""
     size: int = 3
     """The number of members that `list_members` must report."""
+    find_leader: Callable[[Deployment], str] | None = None
+    """Returns the leader's hostname, if the client cannot find it."""
 
 
 class Deployment:
@@ -110,7 +113,8 @@ class Deployment:
 
     def find_leader_node(self) -> Machine:
         """Return the node of the member that the application reports as its leader."""
-        leader = self.ask("find_leader")
+        find_leader = self.recipe.find_leader
+        leader = find_leader(self) if find_leader else self.ask("find_leader")
         [node] = [node for node in self.nodes if leader in self.list_containers(node).values()]
         return node
 
