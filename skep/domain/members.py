@@ -37,6 +37,12 @@ def budget_of(spec: ServiceSpec) -> DisruptionBudget | None:
     return DisruptionBudget() if has_default else None
 
 
+def keeps_members_up(spec: ServiceSpec) -> bool:
+    """Return whether a service's budget keeps an update from stopping all replicas at once."""
+    budget = budget_of(spec)
+    return budget is not None and spec.mode.is_counted and budget.max_unavailable < spec.replicas
+
+
 def find_leader(tasks: Iterable[Task]) -> Task | None:
     """Return the task that leads a service, or None if no running task claims to.
 

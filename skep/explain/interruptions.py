@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from skep.domain.members import keeps_members_up
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
@@ -45,7 +46,9 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
 def may_interrupt(spec: ServiceSpec) -> bool:
     """Return whether the default update order can cause downtime for this spec."""
     parallelism = spec.update.parallelism
-    has_others = spec.mode.is_counted and 0 < parallelism < spec.replicas
+    has_others = (spec.mode.is_counted and 0 < parallelism < spec.replicas) or keeps_members_up(
+        spec
+    )
     return not spec.mode.is_job and spec.update.order is None and not has_others
 
 

@@ -13,6 +13,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DisruptionBudget, StackSpec
+from skep.explain.interruptions import may_interrupt
 from tests.trace import test_budget_groups as groups
 from tests.trace.support.members import members, node_of, override, run_for, serving, set_status
 from tests.trace.support.stage import Stage
@@ -122,3 +123,14 @@ def test_new_slot_of_a_numbered_service_leaves_a_restarting_member_its_node() ->
     stage.remove_task(serving(stage)["db.2"].id)
     run_for(stage, 10)
     assert sorted(serving(stage)) == ["db.1", "db.2", "db.3"]
+
+
+@pytest.mark.parametrize(("limit", "is_interrupted"), [(1, False), (3, True)])
+def test_update_within_a_budget_is_not_reported_as_downtime(
+    limit: int, is_interrupted: bool
+) -> None:
+    stage = groups.start(StackSpec(name="shop", services=(members("1", "shop_db"),)))
+    budget = DisruptionBudget(max_unavailable=limit)
+    new = members("2", "shop_db", update=ALL_AT_ONCE, disruption_budget=budget)
+    (planned,) = stage.plan(StackSpec(name="shop", services=(new,))).services
+    assert planned.is_interrupted == may_interrupt(new) == is_interrupted

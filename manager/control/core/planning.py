@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 
 from skep.domain.base import TaskId, replace
+from skep.domain.members import keeps_members_up
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.messages.planning import (
     PlannedChange,
@@ -161,13 +162,14 @@ def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -
         kind = PlannedChange.REPLACE if is_replaced else PlannedChange.ADJUST
     is_replacing = kind in (PlannedChange.REPLACE, PlannedChange.RESTART)
     batch_size = spec.update.parallelism or spec.replicas
+    is_all_at_once = spec.replicas <= batch_size and not keeps_members_up(spec)
     is_stopped_first = update is None or update.policy.order is not UpdateOrder.START_FIRST
     return PlannedService(
         name=change.name,
         change=kind,
         old=None if old is None else old.spec,
         new=spec,
-        is_interrupted=is_replacing and is_stopped_first and spec.replicas <= batch_size,
+        is_interrupted=is_replacing and is_stopped_first and is_all_at_once,
         budget_wait=_predict_budget_wait(tx, service) if is_replacing else "",
     )
 
