@@ -81,7 +81,7 @@ def _diagnose_tasks(
                     f"skep service update {service.name} {option}"
                 )
         return message, advice
-    if state in STARTING:
+    if state in STARTING and (task.status.is_healthy or not task.status.is_up):
         retained = previous if is_retained else None
         return _diagnose_starting(history, service, nodes, now_ns, retained)
     return _diagnose_running(task, service, nodes, now_ns) or _diagnose_crash_loop(

@@ -237,7 +237,7 @@ def state_text(task: Task, *, is_leader: bool = False) -> str:
     text = task.status.state.value.capitalize()
     notes = {
         "leader": is_leader,
-        "unhealthy": task.status.state is TaskState.RUNNING and not task.status.is_healthy,
+        "unhealthy": task.status.is_up and not task.status.is_healthy,
         "not ready": task.status.is_unready,
     }
     if any(notes.values()):
@@ -249,7 +249,7 @@ def _severity(task: Task) -> str:
     state = task.status.state
     if state in (TaskState.FAILED, TaskState.REJECTED):
         return "bad"
-    if state is TaskState.RUNNING and not task.status.is_unready:
+    if task.status.is_up and not task.status.is_unready:
         return "good" if task.status.is_healthy else "bad"
     return "busy" if task.is_wanted and not task.is_terminal else ""
 

@@ -181,9 +181,7 @@ class TaskChecks:
         if verdict is Verdict.UNHEALTHY:
             message = f"unhealthy: {summary}"
             # A task that awaits its kill must not receive traffic as the leader either.
-            return replace(
-                status, is_healthy=False, is_leader=False, awaits_readiness=False, message=message
-            )
+            return replace(status, is_healthy=False, is_leader=False, message=message)
         if verdict is Verdict.HEALTHY:
             self.has_passed_health = True
         elif health.is_slow(now) and status.message == TaskState.STARTING.value:

@@ -468,9 +468,9 @@ class TaskMachine:
         self._schedule_check(at, call)
 
     def _kill_unhealthy(self, at: EventTime, *, may_wait: bool) -> None:
-        """Stop an unhealthy task. A task that has been RUNNING first waits for its turn."""
+        """Stop an unhealthy task. A task that is up first waits for its turn."""
         self._stop = Stop(StopCause.UNHEALTHY, self.status.message)
-        if may_wait and self.status.state is TaskState.RUNNING:
+        if may_wait and self.status.is_up:
             self._unhealthy_at = at.now
             self._schedule_kill(at, self.assignment.task)
         else:

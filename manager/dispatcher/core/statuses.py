@@ -130,7 +130,7 @@ def _with_timestamps(task: Task, now_ns: int) -> Task:
         task = replace(task, lost_at_ns=None)
     if status.state is TaskState.RUNNING and status.is_healthy and task.healthy_at_ns is None:
         return replace(task, healthy_at_ns=now_ns)
-    if status.state is TaskState.RUNNING and not status.is_healthy and task.unhealthy_at_ns is None:
+    if status.is_up and not status.is_healthy and task.unhealthy_at_ns is None:
         return replace(task, unhealthy_at_ns=now_ns)
     if task.is_terminal:
         return replace(task, finished_at_ns=now_ns)

@@ -291,7 +291,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     is_leader: bool = False
     """Whether the task's leader check is passing. See `skep.domain.members.find_leader`."""
     awaits_readiness: bool = False
-    """Whether the task is still STARTING only because its readiness check is failing."""
+    """Whether the task has been healthy, but is STARTING because its readiness check is failing."""
     check_error: str = ""
     """Why one of the task's checks could not be started. The check's last result still applies."""
 
@@ -301,15 +301,13 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
 
         The check's output is in `message`.
         """
-        has_started = self.state is TaskState.RUNNING or (
-            self.state is TaskState.STARTING and self.awaits_readiness
-        )
-        return has_started and self.is_healthy and not self.is_ready
+        return self.is_up and self.is_healthy and not self.is_ready
 
     @property
     def is_up(self) -> bool:
         """Whether the task is RUNNING, or would be if its readiness check had passed."""
-        return self.state is TaskState.RUNNING or self.is_unready
+        is_waiting = self.state is TaskState.STARTING and self.awaits_readiness
+        return self.state is TaskState.RUNNING or is_waiting
 
     @property
     def is_available(self) -> bool:

@@ -230,7 +230,7 @@ def display_state(task: Task) -> str:
         return "stopping"
     if task.status.is_unready:
         return "unready"
-    if state in STARTING:
+    if state in STARTING and not task.status.is_up:
         is_waiting = task.node_id is None or task.desired_state is DesiredState.READY
         return "waiting" if is_waiting else "starting"
     return "running" if task.status.is_healthy else "unhealthy"

@@ -163,3 +163,21 @@ def test_tasks_with_a_readiness_check_stay_off_older_agents(shell: Shell) -> Non
     task = shell.cluster.task("shop_db.1")
     assert task.node_id is None
     assert "require a newer version of Skep" in task.status.error
+
+
+def test_tasks_that_have_never_been_ready_are_killed_in_turn(shell: Shell) -> None:
+    cluster = shell.cluster
+    shell.skep("node ls")
+    cluster.agents.script("shop_db", Hold(TaskState.STARTING))
+    deploy(shell, options="--detach")
+    first, second = (
+        cluster.report(fail_check(cluster, task), is_healthy=False, message="unhealthy: hung")
+        for task in desired(cluster)
+    )
+    assert first.kill_delay_ns == 0
+    assert second.kill_delay_ns
+    assert display_state(second) == "unhealthy"
+    for command, text in (("ps", "(unhealthy)"), ("why", "killed one at a time")):
+        shell.skep(f"service {command} shop_db")
+        assert text in " ".join(shell.out.split())
+        assert "not ready" not in shell.out

@@ -9,6 +9,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.worker.core.checks import UNCONFIRMED_CLAIM_S
 from skep.worker.core.events import Call, CallSucceeded, ScheduleCall, StartCall, TaskEffect
+from skep.worker.core.health import kill_delay_s
 from skep.worker.engine.protocol import ExistingTask, Started
 from tests.unit.worker.core.test_task import T1, Driver
 from tests.unit.worker.fakes import HEALTH, assignment
@@ -162,3 +163,14 @@ def test_exit_before_readiness_fails_only_a_long_running_task(
     task = Member(job_run=job_run)
     task.ended(0, 1.0)
     assert task.status.state is state
+
+
+def test_task_that_has_never_been_ready_waits_for_its_kill() -> None:
+    task = Member(HEALTH)
+    task.machine.assign(at(task.now), replace(task.machine.assignment, staggers_kills=True))
+    task.check(Call.PROBE, None)
+    task.check(Call.READY_PROBE, "no quorum")
+    effects = [task.check(Call.PROBE, "hung") for _ in range(HEALTH.retries)]
+    kill_at = task.now + kill_delay_s(task.machine.assignment.task)
+    assert effects[-1] == [ScheduleCall(Call.STOP, T1, kill_at)]
+    assert task.due(Call.STOP, kill_at) == [task.call(Call.STOP)]
