@@ -13,7 +13,6 @@ import re
 from collections.abc import Iterable
 
 from skep.domain.base import Struct, lookup, replace
-from skep.domain.members import is_numbered
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
@@ -182,12 +181,11 @@ def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
     """Return whether a task must always exit before its replacement starts.
 
     If the spec sets an update order, this is true for stop-first. Otherwise it is true if the
-    service has writable storage or is numbered, since a slot's next task takes over its addresses.
-    For `tasks`, see `has_writable_storage`.
+    service has writable storage. For `tasks`, see `has_writable_storage`.
     """
     if spec.update.order is not None:
         return spec.update.order is UpdateOrder.STOP_FIRST
-    return has_writable_storage(spec, tasks) or is_numbered(spec)
+    return has_writable_storage(spec, tasks)
 
 
 def is_single_replica(spec: ServiceSpec) -> bool:

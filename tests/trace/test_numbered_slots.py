@@ -14,6 +14,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import (
     DOCKER,
+    HealthCheck,
     NetworkSpec,
     NetworkUse,
     Port,
@@ -138,13 +139,43 @@ def test_slots_keep_their_addresses(replace_tasks: Callable[[Stage], None]) -> N
     assert addresses(stage) == before
 
 
-def test_slot_keeps_its_addresses_when_a_drain_moves_it() -> None:
-    stage = start(movable())
+@pytest.mark.parametrize("replicas", [2, 3])
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_slot_keeps_its_addresses_when_a_drain_moves_it(replicas: int, node: str) -> None:
+    stage = start(movable(replicas=replicas))
     before = addresses(stage)
-    stage.set_availability("n1", Availability.DRAIN)
+    stage.set_availability(node, Availability.DRAIN)
     stage.run()
-    assert "n1" not in {task.node_id for task in running(stage)}
+    assert node not in {task.node_id for task in running(stage)}
     assert addresses(stage) == before
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("parallelism", [0, 1])
+def test_drain_never_stops_the_last_serving_task(replicas: int, parallelism: int) -> None:
+    stage = start(movable(replicas=replicas, update=UpdatePolicy(parallelism=parallelism)))
+    drained = {str(task.node_id) for task in running(stage)}
+    for node in drained:
+        stage.set_availability(node, Availability.DRAIN)
+    for _ in range(10):
+        stage.settle()
+        assert running(stage)
+        stage.work(lambda _, state: None if state is TaskState.RUNNING else state)
+    stage.run()
+    assert len(running(stage)) == replicas
+    assert drained.isdisjoint(task.node_id for task in running(stage))
+
+
+def test_read_only_volume_per_slot_does_not_cause_downtime_in_updates() -> None:
+    def reader(release: str) -> ServiceSpec:
+        mounts, health = (replace(DATA, is_read_only=True),), HealthCheck(test=("CMD", "true"))
+        return db(release, replicas=1, mounts=mounts, engine=DOCKER, image="db", health=health)
+
+    stage = start(reader("1"))
+    stage.update(reader("2"))
+    stage.run()
+    events = stage.events()
+    assert events.index("db.1b running") < events.index("db.1a to stop")
 
 
 def test_slot_gets_new_addresses_while_its_task_may_still_run_and_then_keeps_those() -> None:
@@ -266,3 +297,13 @@ def test_gaps_between_slots_are_filled_first_and_move_no_task() -> None:
         stage.update(db(replicas=replicas))
         stage.run()
         assert list(addresses(stage)) == expected
+
+
+def test_scaling_down_keeps_the_slot_with_retained_anonymous_volumes() -> None:
+    stage = start(movable(replicas=2))
+    # An earlier release left slot 2 as the only replica, and the service was scaled up since.
+    retained = replace(stage.task("db.2"), retains_volumes=True, volumes=(("/data", "f" * 64),))
+    stage.store.commit(lambda tx: tx.update(retained))
+    stage.update(movable(replicas=1))
+    stage.run()
+    assert [task.id for task in running(stage)] == [retained.id]

@@ -82,13 +82,13 @@ def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) ->
 
     If any slot has local data, slots are kept by number instead, preferring those with retained
     anonymous volumes. Scaling up reuses the lowest numbers, and a service must not continue with
-    another slot's data. A numbered service always keeps its lowest slots, since its members know
-    each other by number.
+    another slot's data. A numbered service keeps its lowest slots whatever their state, since its
+    members know each other by number, but it too prefers a slot with retained anonymous volumes.
     """
     if len(slots) <= count:
         return frozenset(slots)
     if is_numbered(snapshot.spec):
-        return frozenset(sorted(slots)[:count])
+        return frozenset(sorted(slots, key=lambda n: (not slots[n].current.volumes, n))[:count])
     pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
     if pinned:
         return frozenset(sorted(slots, key=lambda number: (number not in pinned, number))[:count])

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId
+from skep.domain.members import is_numbered
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
@@ -129,23 +130,46 @@ class Snapshot:
     def forbids_overlap(self, task: Task) -> bool:
         """Return whether a task prevents other tasks in its slot from starting while it runs.
 
-        This is the case if it is exclusive, has writable storage, or belongs to a service that is
-        numbered or updated stop-first. An explicit order in the latest spec also applies to older
-        tasks.
+        This is the case if it is exclusive, has writable storage, belongs to a service that is
+        updated stop-first, or passes on the addresses of a numbered slot. An explicit order in the
+        latest spec also applies to older tasks.
         """
+        return self._always_forbids_overlap(task) or self._hands_over_addresses(task)
+
+    def _always_forbids_overlap(self, task: Task) -> bool:
         spec = self.spec_for(task)
         if spec.task.is_exclusive:
             return True
         if self.spec.update.order is not None:
             return self.spec.update.order is UpdateOrder.STOP_FIRST
-        return forbids_overlap(spec, (task,))
+        is_member = is_numbered(spec) and self.budget() is not None
+        return is_member or forbids_overlap(spec, (task,))
+
+    def _hands_over_addresses(self, task: Task) -> bool:
+        """Return whether a numbered slot stops before it moves, so that it keeps its addresses.
+
+        Without a budget, it does so only while another slot serves the clients. Of the slots that
+        must all move, the highest keeps serving until its successor does.
+        """
+        if self.spec.update.order is not None or not is_numbered(self.spec_for(task)):
+            return False
+        if not task.is_wanted:
+            return True
+        return self.eviction_reason(task) is not None and any(
+            other.slot != task.slot
+            and other.is_wanted
+            and other.status.is_available
+            and self.loss_reason(other) is None
+            and (other.slot > task.slot or self.eviction_reason(other) is None)
+            for other in self.tasks
+        )
 
     @functools.cached_property
     def has_single_writers(self) -> bool:
         """Whether any live task, of any revision, forbids overlap."""
         live = (task for task in self.tasks if not task.is_terminal)
         kinds = {(task.revision, bool(task.volumes)): task for task in live}
-        return self.spec.task.is_exclusive or any(map(self.forbids_overlap, kinds.values()))
+        return self.spec.task.is_exclusive or any(map(self._always_forbids_overlap, kinds.values()))
 
     def blockers(self, new: Task) -> list[Task]:
         """Return the tasks that must exit before a new task may start.

@@ -44,7 +44,7 @@ def _during_replacement(way: str, violation: str, remove: Removal) -> Ablation:
 
 
 def _overlap_unless_fenced(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Snapshot, "forbids_overlap", Snapshot.is_exclusive)
+    patch.setattr(Snapshot, "_always_forbids_overlap", Snapshot.is_exclusive)
 
 
 def _limit_waiting(patch: pytest.MonkeyPatch) -> None:

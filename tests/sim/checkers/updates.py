@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
+from skep.domain.members import budget_of, is_numbered
 from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -420,7 +421,12 @@ class UpdateChecker:
             placement.max_replicas_per_node is not None or not are_met(placement.constraints, node)
             for placement in placements
         )
-        return must_leave and self._forbids_overlap(service, old)
+        # A numbered slot hands over its addresses, but only while another slot serves.
+        has_peer = any(
+            task.slot != old.slot and is_serving(task) for task in self._tasks[service.id].values()
+        )
+        hands_over = has_peer and is_numbered(self._spec_of(service, old))
+        return must_leave and (hands_over or self._forbids_overlap(service, old))
 
     def _spec_of(self, service: Service, task: Task) -> ServiceSpec:
         revision = self._revision(service, task.revision)
@@ -500,6 +506,9 @@ class UpdateChecker:
         spec = replace(self._spec_of(service, task), update=service.spec.update)
         is_retaining = task.retains_volumes and bool(task.status.volumes)
         has_storage = is_retaining and spec.update.order is None
+        is_member = is_numbered(spec) and any(map(budget_of, (spec, service.spec)))
+        if is_member and spec.update.order is None:
+            return True
         return spec.task.is_exclusive or has_storage or forbids_overlap(spec, (task,))
 
     def _is_out_of_capacity(self, status: UpdateStatus, old: Task) -> bool:

@@ -105,6 +105,9 @@ class _Members:
 
     async def drain(self) -> None:
         name = self._pick().name
+        # A service's last available task keeps serving until its successor does.
+        nodes = {p.task.node_id for p in self.cluster.list_running() if "movable" in p.task.name}
+        self._may_move = len(nodes) == 1
         await self.client.nodes.update(name, availability=Availability.DRAIN)
         await asyncio.sleep(4.0)
         await self.client.nodes.update(name, availability=Availability.ACTIVE)
