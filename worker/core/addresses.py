@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import AddressLease
+from skep.domain.spec.container import PullPolicy
 
 
 def with_addresses_of(assignment: Assignment, latest: Assignment) -> Assignment:
@@ -19,6 +20,18 @@ def with_addresses_of(assignment: Assignment, latest: Assignment) -> Assignment:
         address_lease=new.address_lease,
     )
     return replace(assignment, task=task)
+
+
+def without_pull(assignment: Assignment) -> Assignment:
+    """Return an assignment that prepares a task again from the images that it has already pulled.
+
+    The task's predecessor has exited by then, so the registry must not delay or fail its start.
+    """
+    spec, run = assignment.spec, assignment.spec.task.run
+    if run.container.pull_policy is not PullPolicy.ALWAYS:
+        return assignment
+    run = replace(run, container=replace(run.container, pull_policy=PullPolicy.MISSING))
+    return replace(assignment, spec=replace(spec, task=replace(spec.task, run=run)))
 
 
 def differ(left: Assignment, right: Assignment) -> bool:

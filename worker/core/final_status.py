@@ -63,17 +63,20 @@ NEVER_STARTED = FinalStatus(TaskState.SHUTDOWN, "stop requested", wire_text.NEVE
 
 
 def final_status(
-    state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = ""
+    state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str, *, is_overdue: bool
 ) -> FinalStatus:
     """Return the final status of a task that is in `state` when its last process exits.
 
     `exit_` is None if the exit status is unknown, in which case `lost` gives the reason.
+    `is_overdue` is whether the stop grace period has ended. The exit code alone does not show that
+    Skep killed a task: it may have run out of memory, or exited with that code.
     """
     code = exit_.exit_code if exit_ else None
     if stop is not None and stop.cause is StopCause.WANTED:
         if order(state) < order(TaskState.STARTING):
             return NEVER_STARTED
-        message = KILLED_MESSAGE if code == EXIT_KILLED else wire_text.STOPPED_MESSAGE
+        is_killed = is_overdue and code == EXIT_KILLED
+        message = KILLED_MESSAGE if is_killed else wire_text.STOPPED_MESSAGE
         return FinalStatus(TaskState.SHUTDOWN, "stopped", message, lost, code)
     if stop is not None and stop.cause is StopCause.UNPREPARED:
         cause = causes.classify_failure(stop.error, is_started=False)

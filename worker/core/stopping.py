@@ -82,6 +82,12 @@ def drain_s(assignment: Assignment) -> float:
     return drain_timeout_ns(assignment.spec) / SECOND_NS
 
 
+def is_overdue(assignment: Assignment, signaled_at: float | None, now: float) -> bool:
+    """Return whether a task's stop grace period has ended. Times are monotonic seconds."""
+    grace_s = assignment.spec.task.run.stop_grace_ns / SECOND_NS
+    return signaled_at is not None and now >= signaled_at + grace_s
+
+
 def has_clients(assignment: Assignment, state: TaskState) -> bool:
     """Return whether a task may have clients, through published ports or networks."""
     is_reachable = assignment.spec.ports or assignment.task.attachments

@@ -106,6 +106,7 @@ class TaskMachine:
         self._stop: Stop | None = None
         self._unhealthy_at: float | None = None
         """When the task became unhealthy, for as long as it awaits its kill."""
+        self._signaled_at: float | None = None
         self._exit: Exit | None = None
         self._program: Started | None = None
         self._hooks_done: set[Call] = set()
@@ -265,6 +266,8 @@ class TaskMachine:
         # it.
         if self._is_unneeded() and not (self.is_forgotten or self._calls.are_pending):
             self._call(Call.REMOVE)
+        if self._signaled_at is None and Call.STOP in self._calls.busy:
+            self._signaled_at = at.now
         effects, self._effects = self._effects, []
         return effects
 
@@ -521,7 +524,9 @@ class TaskMachine:
                 self._become_running(at, "exited before its hooks finished")
             elif self._checks.has_passed_health:
                 self._become_running(at, "exited before becoming ready")
-        final = final_status(self.status.state, self._stop, exit_, lost or self.stop_reason)
+        is_overdue = stopping.is_overdue(self.assignment, self._signaled_at, at.now)
+        lost = lost or self.stop_reason
+        final = final_status(self.status.state, self._stop, exit_, lost, is_overdue=is_overdue)
         error = "; ".join(filter(None, (final.error, self._warning)))
         self._finish(at, replaced(final, error=error))
 
@@ -580,7 +585,8 @@ class TaskMachine:
             is_repeated = is_prepared and addresses.may_have_changed(self.assignment)
             volumes = self.status.volumes if call is Call.REMOVE or is_repeated else ()
             retained = stopping.retained_volumes(self.assignment, volumes)
-            self._effects.append(StartCall(call, self.assignment, check, retained, is_repeated))
+            assignment = addresses.without_pull(self.assignment) if is_repeated else self.assignment
+            self._effects.append(StartCall(call, assignment, check, retained, is_repeated))
 
     def _schedule(self, at: EventTime, call: Call, delay_s: float) -> None:
         self._calls.due[call] = at.now + delay_s

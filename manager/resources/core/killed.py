@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.rows.objects import Revision, revision_id
 from skep.domain.rows.states import TaskState
+from skep.domain.wire_text import STOPPED_MESSAGE
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.store.core.tables import View
 
@@ -26,6 +27,8 @@ def list_killed(view: View, snapshot: Snapshot) -> tuple[str, ...]:
         status = task.status
         if status.exit_code != _EXIT_KILLED or status.state is not TaskState.SHUTDOWN:
             continue
+        if status.message == STOPPED_MESSAGE:
+            continue  # It died within its grace period, for example because it ran out of memory.
         run = snapshot.spec_for(task).task.run
         is_requested = run.stop_signal.upper().removeprefix("SIG") in _KILL_SIGNALS
         if (task.finished_at_ns or 0) >= since_ns and run.stop_grace_ns and not is_requested:

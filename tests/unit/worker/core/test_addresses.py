@@ -6,6 +6,7 @@ from skep.domain.base import replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import AddressLease
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.container import ContainerSpec, PullPolicy
 from skep.worker.core.events import Call, StartCall, TaskEffect
 from skep.worker.core.start_blockers import start_blocker
 from skep.worker.engine.protocol import ExistingState
@@ -40,6 +41,17 @@ def test_task_is_prepared_again_before_it_starts_with_other_addresses() -> None:
     task.done(Call.PREPARE)
     assert calls(task.machine.assign(at(1), INHERITED)) == [PREPARE_AGAIN]
     assert calls(task.done(Call.PREPARE)) == [StartCall(Call.START, INHERITED)]
+
+
+def test_image_is_not_pulled_again_after_the_predecessor_has_exited() -> None:
+    spec = PROVISIONAL.spec
+    run = replace(spec.task.run, container=ContainerSpec(pull_policy=PullPolicy.ALWAYS))
+    spec = replace(spec, task=replace(spec.task, run=run))
+    task = Driver(replace(PROVISIONAL, spec=spec))
+    effects = [*task.begin(), *task.done(Call.PREPARE)]
+    effects += task.machine.assign(at(1), replace(INHERITED, spec=spec))
+    policies = [call.assignment.spec.task.run.container.pull_policy for call in calls(effects)]
+    assert policies == [PullPolicy.ALWAYS, PullPolicy.MISSING]
 
 
 def test_addresses_may_change_during_the_first_preparation() -> None:

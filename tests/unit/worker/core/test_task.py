@@ -325,12 +325,15 @@ def test_requested_stop_is_shutdown_for_any_exit_code(code: int) -> None:
     assert task.status.exit_code == code
 
 
-@pytest.mark.parametrize(("code", "is_forced"), [(0, False), (143, False), (137, True)])
-def test_status_message_reports_forced_kill(code: int, is_forced: bool) -> None:
+@pytest.mark.parametrize(
+    ("code", "now", "is_forced"),
+    [(0, 110.0, False), (143, 110.0, False), (137, 110.0, True), (137, 101.0, False)],
+)
+def test_status_message_reports_forced_kill(code: int, now: float, is_forced: bool) -> None:
     task = running_task()
-    task.want(DesiredState.SHUTDOWN)
-    task.ended(code)
-    task.done(Call.STOP)
+    task.want(DesiredState.SHUTDOWN, 100.0)
+    task.ended(code, now)
+    task.done(Call.STOP, now)
     assert task.status.message == (KILLED_MESSAGE if is_forced else "stopped")
     assert task.status.error == ""
 
