@@ -39,7 +39,7 @@ def measure(effort: Effort) -> Iterator[Row]:
     ):
         deployment.check_recovered()
         switchovers, updates = [], []
-        for _ in range(effort.select(7, 3, 1)):
+        for _ in range(effort.select(5, 3, 1)):
             switchovers.append(_observe(deployment, postgres.switch_over))
             updates.append(_observe(deployment, _update))
     row = Row(METRIC, "s", None, "patronictl switchover")

@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -139,7 +140,8 @@ class Deployment:
     def measure_pause_s(self, since: float) -> float:
         """Return the longest time without an acknowledged write since a `time.monotonic()`."""
         times = [at for at in self.writer.list_acknowledged().values() if at > since]
-        return max(later - earlier for earlier, later in itertools.pairwise([since, *times]))
+        gaps = itertools.pairwise([since, *times, time.monotonic()])
+        return max(later - earlier for earlier, later in gaps)
 
     # Checks
 
