@@ -64,7 +64,7 @@ class Deployment:
         self.nodes = cluster.nodes[1:]
         self.project = cluster.project(recipe.name)
         self.services = [f"{recipe.name}_{key}" for key in recipe.services]
-        self._releases = itertools.count(2)
+        self._releases = dict.fromkeys(recipe.services, 0)
 
     # Operations
 
@@ -77,8 +77,13 @@ class Deployment:
 
         Without `keys`, it changes all services.
         """
-        change = {"environment": {"RELEASE": str(next(self._releases))}}
-        services = dict.fromkeys(keys or self.recipe.services, change)
+        for key in keys or self.recipe.services:
+            self._releases[key] += 1
+        services = {
+            key: {"environment": {"RELEASE": str(release)}}
+            for key, release in self._releases.items()
+            if release
+        }
         self.project.write({"compose.override.yaml": json.dumps({"services": services})})
 
     def set_availability(self, node: Machine, availability: str, *options: str) -> str:
