@@ -55,6 +55,7 @@ LEFT_OUT = {
     ("cli-cluster.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("machines.md", "*"): INSTALLS,
     ("clustered.md", "*"): "requires three worker nodes: `make test SUITE=recipes` deploys them",
+    ("members.md", "*"): "requires three nodes with separate engines: see tests/compose/",
     ("data-plane.md", "*"): KERNEL,
     ("from-swarm.md", "*"): SWARM,
 }

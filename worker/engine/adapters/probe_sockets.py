@@ -9,7 +9,6 @@ import concurrent.futures
 import contextlib
 import ctypes
 import errno
-import itertools
 import os
 import socket
 from collections.abc import Callable, Iterable
@@ -64,10 +63,12 @@ class BoundedSocket(socket.socket):
         return self._received_bytes >= RECEIVE_LIMIT_BYTES
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
+        """See `recv_into`."""
         buffer = bytearray(min(size, _READ_BYTES))
         return bytes(buffer[: self.recv_into(buffer, 0, flags)])
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        """Receive into a buffer. Raises OSError with EMSGSIZE once the limit has been reached."""
         if self.is_exhausted:
             raise OSError(errno.EMSGSIZE, "the response is too large")
         count = super().recv_into(buffer, min(nbytes or len(buffer), _READ_BYTES), flags)
@@ -183,8 +184,8 @@ def _read_links(pid: int) -> list[str]:
     links = []
     # Processes may exit or close files during the scan.
     gone = (FileNotFoundError, ProcessLookupError)
-    with contextlib.suppress(*gone), os.scandir(f"/proc/{pid}/fd") as entries:
-        for entry in itertools.islice(entries, DESCRIPTORS_LIMIT):
+    with contextlib.suppress(*gone):
+        for descriptor in os.listdir(f"/proc/{pid}/fd")[:DESCRIPTORS_LIMIT]:
             with contextlib.suppress(*gone):
-                links.append(os.readlink(entry.path))
+                links.append(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
     return links

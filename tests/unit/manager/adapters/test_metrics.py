@@ -45,4 +45,4 @@ def test_slot_with_overlapping_tasks_counts_once_and_jobs_are_skipped() -> None:
     desired, running, _ = service_task_metrics([service()], tasks)
     assert (desired.samples[0].value, running.samples[0].value) == (1, 1)
     job = service(spec=service_spec(mode=ServiceMode.REPLICATED_JOB))
-    assert [metric.samples for metric in service_task_metrics([job], tasks)] == [[], []]
+    assert [metric.samples for metric in service_task_metrics([job], tasks)] == [[], [], []]

@@ -306,7 +306,8 @@ def test_daemons_have_no_other_http_client() -> None:
         for path in (ROOT / package).rglob("*.py")
         if client.search(path.read_text())
     ]
-    assert files == ["skep/rpc/boundedhttp.py"]
+    # Probes connect only to a task, and their socket limits the size of the response.
+    assert sorted(files) == ["skep/rpc/boundedhttp.py", "worker/engine/adapters/http_probe.py"]
 
 
 # ---------------------------------------------------------------------- engine pull progress
