@@ -119,10 +119,9 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     if snapshot.now_ns >= deadline_ns:
         limit_s = status.policy.healthy_deadline_ns / 1e9
         detail = current.status.error or current.status.message or current.status.state.value
-        if current.status.is_unready:
-            reason = f"{_label(current)} did not become ready within {limit_s:g} s ({detail})"
-        else:
-            reason = f"{_label(current)} did not become healthy within {limit_s:g} s ({detail})"
+        is_unready = current.status.is_unready
+        failure = "did not become ready within " if is_unready else "did not become healthy within "
+        reason = f"{_label(current)} {failure}{limit_s:g} s ({detail})"
         return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
     if current.pinned_node_id is not None and not _may_be_placed(current):
         # The new revision has failed only if it does not fit on any other node either.

@@ -57,7 +57,6 @@ from skep.domain.options.types import (
 from skep.domain.spec.jobs import Overlap, Schedule
 from skep.domain.spec.modes import REPLICAS_LIMIT
 from skep.domain.spec.service import (
-    DisruptionBudget,
     EndpointMode,
     FailureAction,
     HealthCheck,
@@ -258,7 +257,6 @@ DEFAULT_SPEC = ServiceSpec(
     name="",
     task=TaskSpec(run=RunSpec(health=HealthCheck(), ready=READY_DEFAULTS, leader=LEADER_DEFAULTS)),
     schedule=Schedule(cron=""),
-    disruption_budget=DisruptionBudget(),
 )
 # Fields that are set by Skep or outside this table.
 _INTERNAL_OPTIONS = tuple(

@@ -17,6 +17,7 @@ from skep.domain.options.types import TEXT
 from skep.domain.spec.container import ContainerSpec, Ulimit
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import (
+    DisruptionBudget,
     HealthCheck,
     NetworkUse,
     Port,
@@ -49,7 +50,9 @@ def fields(struct: msgspec.Struct, path: str = "") -> Iterator[str]:
 
 
 def test_every_field_has_an_option() -> None:
-    assert {option.field for option in SERVICE} == set(fields(DEFAULT_SPEC)) - INTERNAL_FIELDS
+    # The default spec has no budget, because a budget with default values differs from none.
+    spec = replace(DEFAULT_SPEC, disruption_budget=DisruptionBudget())
+    assert {option.field for option in SERVICE} == set(fields(spec)) - INTERNAL_FIELDS
 
 
 def test_every_item_field_has_an_option() -> None:

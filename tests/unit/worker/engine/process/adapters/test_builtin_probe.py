@@ -58,7 +58,11 @@ while True:
 @pytest.fixture
 def foreign() -> Iterator[socket.socket]:
     """A socket of another process, which reserves a port and must never be connected to."""
-    with socket.create_server(("127.0.0.9", 0), reuse_port=True) as server:
+    # Tasks bind the port on other addresses too, so it must be free on all of them.
+    with socket.socket() as wildcard:
+        wildcard.bind(("0.0.0.0", 0))
+        port = wildcard.getsockname()[1]
+    with socket.create_server(("127.0.0.9", port), reuse_port=True) as server:
         server.setblocking(False)
         yield server
         with pytest.raises(BlockingIOError):
