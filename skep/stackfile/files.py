@@ -27,6 +27,7 @@ from skep.stackfile import keys
 from skep.stackfile.errors import StackFileError
 from skep.stackfile.networks import read_external, warn_ignored_external_keys
 from skep.stackfile.paths import resolve_path
+from skep.stackfile.plaintexts import warn_if_task_template
 from skep.stackfile.reader import Cursor
 
 F = TypeVar("F", ConfigSpec, SecretSpec)
@@ -194,6 +195,9 @@ def _file(
     is_template = fields.read("template_driver", _template_driver, False)
     if is_template:
         source_cursor.attempt(functools.partial(_check_template, section, data), None)
+    elif section is keys.CONFIG:
+        text, setting = data.decode(errors="replace"), f"template_driver: {TEMPLATE_DRIVER}"
+        warn_if_task_template(source_cursor, text, "this config", setting)
     if origin is not None:
         origin = origin._replace(labels=labels, is_template=is_template)
     return ParsedFile(name or default.name, default.cursor, data, labels, origin)

@@ -11,6 +11,7 @@ import re
 
 from skep.domain.options.templates import map_strings
 from skep.domain.spec.service import RunSpec
+from skep.stackfile.reader import Cursor
 
 _BRACES = "{{"
 _BRACES_AS_TEMPLATE = '{{"{{"}}'
@@ -23,6 +24,31 @@ _PLAIN = (
 )
 # A hook's environment supports templates, like the service's.
 _HOOK_ENV_PATH = re.compile(r"[a-z_]+\[[0-9]+\]\.env\.")
+# Only these fields are distinctive: Consul and Prometheus, for example, have their own `.Node`.
+_TASK_TEMPLATE = re.compile(r"\{\{(?:[^{}\n]{0,40}[ (-])?(\.Task\.(?:Slot|Name|ID|Address))\b")
+
+
+def warn_if_task_template(cursor: Cursor, text: str, place: str, setting: str) -> None:
+    """Warn if text that is used literally has a template that was probably meant for Skep."""
+    if match := _TASK_TEMPLATE.search(text):
+        cursor.warn(
+            f"{{{{{match[1]}}}}} is not expanded in {place}, so all tasks get the same text; "
+            f"set '{setting}' to expand it"
+        )
+
+
+def warn_about_plain_settings(cursor: Cursor, run: RunSpec) -> None:
+    """Warn if a setting that requires `x-template` refers to the task."""
+    texts: list[str] = []
+
+    def collect(text: str, path: str) -> str:
+        if not _HOOK_ENV_PATH.match(path):
+            texts.append(text)
+        return text
+
+    map_strings(run, collect, _PLAIN)
+    place = "a container's commands, checks, working_dir, labels or extra_hosts"
+    warn_if_task_template(cursor, "\n".join(texts), place, "x-template: true")
 
 
 def escape_braces(run: RunSpec) -> RunSpec:

@@ -37,7 +37,7 @@ from skep.stackfile.members import with_members
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
-from skep.stackfile.plaintexts import escape_braces
+from skep.stackfile.plaintexts import escape_braces, warn_about_plain_settings
 from skep.stackfile.ports import PlacedPort, read_ports
 from skep.stackfile.project import ProjectPaths
 from skep.stackfile.reader import Cursor, Fields, Readers
@@ -128,6 +128,8 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
         spec = one_shot if one_shot.may_complete else spec
     # Process services also allow templates in the command and the health check.
     if not fields.read("x-template", Cursor.boolean, cursor.engine != DOCKER):
+        if "x-template" not in fields:
+            warn_about_plain_settings(cursor, spec.task.run)
         spec = with_value(spec, "task.run", escape_braces(spec.task.run))
     if cursor.engine != DOCKER:
         fields.read("labels", _container_labels, None)

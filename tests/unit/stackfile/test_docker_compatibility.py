@@ -267,6 +267,33 @@ def test_x_template_enables_templates_in_container_command() -> None:
     assert "unknown template" in load_errors(container("x-template: true", "command: a {{.x}}"))[0]
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        "command: serve --name db-{{.Task.Slot}}",
+        "x-ready: ping db-{{ .Task.Slot }}",
+        """entrypoint: ['{{if eq .Task.Slot "1"}}seed{{else}}join{{end}}']""",
+    ],
+)
+def test_task_template_that_is_not_expanded_causes_warning(line: str) -> None:
+    (warning,) = load(container(line)).warnings
+    assert "{{.Task.Slot}} is not expanded" in warning
+    assert "x-template: true" in warning
+    for choice in ("true", "false"):
+        assert not load(container(line, f"x-template: {choice}")).warnings
+    assert not load(FOREIGN_TEMPLATES).warnings
+
+
+def test_task_template_in_plain_config_causes_warning() -> None:
+    def list_warnings(config: str) -> tuple[str, ...]:
+        return load(container("configs: [site]", top=f"configs: {{site: {config}}}")).warnings
+
+    (warning,) = list_warnings("{content: 'id {{.Task.Slot}}'}")
+    assert "template_driver: golang" in warning
+    assert not list_warnings("{content: 'id {{.Task.Slot}}', template_driver: golang}")
+    assert not list_warnings("{content: 'id {{.Name}}'}")
+
+
 def test_process_command_expands_templates_by_default() -> None:
     text = "services: {a: {command: 'serve {{.Task.Slot}}', x-template: %s}}"
     values = TemplateValues(task_slot="3")
