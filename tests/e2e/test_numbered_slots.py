@@ -64,4 +64,4 @@ def test_update_keeps_addresses_without_waiting_for_peers(
         eventually(lambda: len(list(tmp_path.glob("connected-*"))) == 2, WITHIN_S)
         assert deploy(2) == before
     finally:
-        cluster.run("stack", "rm", "numbered")
+        cluster.run("stack", "rm", "--volumes", "--force", "numbered")
