@@ -42,7 +42,7 @@ services:
     x-drain-timeout: 1h
     deploy: {{replicas: 2, update_config: {{monitor: 0s}}}}
 volumes:
-  data: {{name: "numbered-{{{{.Task.Slot}}}}"}}
+  data: {{name: "numbered_data-{{{{.Task.Slot}}}}"}}
 """
 
 
