@@ -6,8 +6,9 @@ from collections.abc import Collection
 
 from tests.recipes.deployment import Deployment
 
+# `docker pause` has hung here, so signals stop the member. Some processes may already have exited.
 _ERASE = """
-docker pause "$0"
+kill -STOP $(docker top "$0" -o pid | tail -n +2) || true
 volume=$(docker inspect --format '{{range .Mounts}}{{if .Name}}{{.Source}}{{end}}{{end}}' "$0")
 find "${volume:?}" -mindepth 1 ! -name .erlang.cookie -delete
 """
