@@ -223,12 +223,12 @@ class DataGuard:
     @cached_property
     def _unclaimed(self) -> list[SlotData]:
         """The data that a new service may take over, each with its latest known writer."""
-        found = [
+        unclaimed = [
             data
             for service in self._replaced
             for data in find_data(self._view, service, self._volumes)
         ]
-        names = {data.name for data in found}
+        names = {data.name for data in unclaimed}
         for volume in (volume for volume in self._volumes if volume.name not in names):
             users = {place.service_name for place in volume.locations if not place.is_read_only}
             users.update(place.service_name for place in volume.lost)
@@ -240,8 +240,8 @@ class DataGuard:
             for name, writer in writers.items():
                 default = [_find_trailing_number(volume.name) or 1]
                 slots = list_written_slots(volume, name) or default
-                found += (SlotData(volume.name, slot, writer, volume) for slot in slots)
-        return found
+                unclaimed += (SlotData(volume.name, slot, writer, volume) for slot in slots)
+        return unclaimed
 
     def _has_data(self, storage: Storage) -> bool:
         # A shared volume gets its row when it is deployed, so a row does not imply data.

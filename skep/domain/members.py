@@ -25,7 +25,7 @@ def is_numbered(spec: ServiceSpec) -> bool:
     run = spec.task.run
     volumes = (mount.source for mount in run.mounts if mount.kind is MountKind.VOLUME)
     return spec.mode is ServiceMode.REPLICATED and any(
-        _SLOT_TEMPLATE in name for name in (run.container.hostname, *volumes)
+        map(has_slot, (run.container.hostname, *volumes))
     )
 
 
@@ -65,8 +65,8 @@ def has_slot(text: str) -> bool:
 
 def find_slot_in_name(template: str, name: str) -> int | None:
     """Return the slot for which a name with one `{{.Task.Slot}}` expands to `name`, or None."""
-    prefix, found, suffix = template.partition(SLOT)
-    if not (found and name.startswith(prefix) and name.endswith(suffix)):
+    prefix, separator, suffix = template.partition(SLOT)
+    if not (separator and name.startswith(prefix) and name.endswith(suffix)):
         return None
     digits = name[len(prefix) : len(name) - len(suffix)]
     return int(digits) if _SLOT_NUMBER.fullmatch(digits) else None

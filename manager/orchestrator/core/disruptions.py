@@ -37,7 +37,7 @@ class Ledger:
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         peers, since_ns = snapshot.budget_peers(), _requested_at_ns(snapshot)
-        budgets = [budget for each in (snapshot, *peers) if (budget := each.budget()) is not None]
+        budgets = [budget for item in (snapshot, *peers) if (budget := item.budget()) is not None]
         # The values differ only while the services of a group are being changed one at a time.
         self._limit = min(budget.max_unavailable for budget in budgets)
         self._group = budgets[0].group
