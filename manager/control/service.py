@@ -25,6 +25,7 @@ from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Retryable
 from skep.manager.authorization.core import audit, permissions, writes
 from skep.manager.authorization.core.targets import check_targets
+from skep.manager.control import lazy
 from skep.manager.control.core import (
     autolock,
     budgets,
@@ -134,8 +135,10 @@ class Control:
         *,
         release: str = "",
         meter: UserMeter | None = None,
+        execs: object = None,
     ) -> None:
         self._env = env
+        self._execs = execs
         self._meter = meter or UserMeter(env)
         self._note = note
         self._store = store
@@ -158,7 +161,32 @@ class Control:
         for service, reads in self._reads.by_service().items():
             for read in reads:
                 handlers.update(self._read(f"{service}/{_method_name(read)}", read))
+        for name in lazy.LAZY_READS:
+            method = f"{lazy.SERVICE}/{name}"
+            handlers.update(self._read(method, functools.partial(self._call_lazily, name)))
+        for name in (*lazy.LAZY_MUTATIONS, *lazy.LAZY_CALLS):
+            handler = functools.partial(self._handle_lazily, name)
+            handlers.update(self._audit_denials(f"{lazy.SERVICE}/{name}", handler))
         return handlers
+
+    async def _handle_lazily(self, name: str, data: bytes) -> bytes:
+        method = f"{lazy.SERVICE}/{name}"
+        if module := lazy.LAZY_MUTATIONS.get(name):
+            return await self._mutation(method, lazy.load_handler(module, name))(data)
+        request = self._decode(METHODS[method].request, data)
+        await catch_up(self._store)
+        return codec.encode(await self._call_lazily(name, request))
+
+    def _call_lazily(self, name: str, request: Struct) -> Any:
+        method = f"{lazy.SERVICE}/{name}"
+
+        async def mutate(change: Callable[..., Any], request: Struct) -> Struct:
+            response = await self._mutation(method, change)(codec.encode(request))
+            return codec.decode(METHODS[method].response, response)
+
+        parts = self._env, self._store, self._leader, self._note, self._execs
+        module = lazy.LAZY_READS.get(name) or lazy.LAZY_CALLS[name]
+        return lazy.load_handler(module, name)(lazy.ApiContext(*parts, mutate), request)
 
     def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
         """Return the leader's handlers for a call, wrapped to record denials in the audit log."""
@@ -172,6 +200,8 @@ class Control:
                     self._note(method, audit.subject_of(request), error.message)
                 raise
 
+        if method.rpartition("/")[2] in lazy.LAZY_CALLS:
+            return self._leader.call_handlers(method, handle, deadline_s=lazy.CALL_DEADLINE_S)
         return self._leader.call_handlers(method, handle)
 
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
@@ -301,7 +331,7 @@ class Control:
         return codec.encode(self._run_as(tx, caller, request, plan))
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:
-        kind = _hints(getattr(read, "__func__", read))["request"]
+        kind = METHODS[method].request
 
         async def handle(data: bytes) -> bytes:
             request = codec.decode(kind, data)
@@ -356,7 +386,8 @@ def _method_name(function: Callable[..., Any]) -> str:
     return "".join(word.capitalize() for word in function.__name__.split("_"))
 
 
-@functools.cache
+# The cache is bounded because `ApiContext.mutate` accepts closures.
+@functools.lru_cache(maxsize=128)
 def _hints(function: Callable[..., Any]) -> Mapping[str, Any]:
     """Return a function's parameter and return types."""
     return get_type_hints(function)

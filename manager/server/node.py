@@ -216,7 +216,9 @@ class ManagerNode:
         note, authorize = self._audit.record, self._authorizer.authorize
         meter, guard = UserMeter(env), self._authorizer.guard
         handlers = {
-            **Control(env, store, leader, note, release=config.release, meter=meter).handlers(),
+            **Control(
+                env, store, leader, note, release=config.release, meter=meter, execs=self._execs
+            ).handlers(),
             **Managers(
                 env, store, leader, self.raft, self._sizes, note, release=config.release
             ).handlers(),

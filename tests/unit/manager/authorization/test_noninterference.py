@@ -56,6 +56,7 @@ from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.errors import CallError, Code, Rejected
 from skep.manager.authorization.core.targets import TARGETS
+from skep.manager.control import lazy
 from skep.manager.control.service import MUTATIONS, PLAN
 from skep.manager.dockerapi.context import Context, create_context
 from skep.manager.dockerapi.core.tasks import placeholder_id
@@ -331,6 +332,12 @@ def test_every_mutation_and_the_plan_name_their_targets() -> None:
         f"{service}/{change.__name__.title().replace('_', '')}"
         for service, changes in MUTATIONS.items()
         for change in changes
+    }
+    lazy_methods = (f"{lazy.SERVICE}/{name}" for name in (*lazy.LAZY_MUTATIONS, *lazy.LAZY_CALLS))
+    methods |= {
+        method
+        for method in lazy_methods
+        if "request_id" in METHODS[method].request.__struct_fields__
     }
     assert TARGETS.keys() == methods | {PLAN}
 
