@@ -5,8 +5,9 @@ frame names the method. A final frame, with or without an error, ends the stream
 distinguishes a closed stream from a broken one.
 
 TCP connections use mutual TLS and accept only peers with one role in the same cluster: either
-managers or workers. In TLS 1.3, the client finishes its handshake before the server has verified
-its certificate, so a rejected client sees a broken stream.
+managers or workers. A worker's listener also accepts managers. In TLS 1.3, the client finishes its
+handshake before the server has verified its certificate, so a rejected client sees a broken
+stream.
 
 Expired certificates are accepted only between managers. If all managers have been down for too
 long, they need a quorum before they can renew their certificates. Former members are rejected by
@@ -79,14 +80,14 @@ class _TcpStream:
             b"" if peer_certificate is None else ssl.DER_cert_to_PEM_cert(peer_certificate).encode()
         )
 
-    def check_peer(self, identity: Identity, role: Role) -> None:
-        """Raise StreamBroken unless the peer has the given role in this cluster."""
+    def check_peer(self, identity: Identity, *roles: Role) -> None:
+        """Raise StreamBroken unless the peer has one of the given roles in this cluster."""
         try:
             peer = read_caller(self.certificate).identity
         except Rejected as error:
             raise StreamBroken(str(error)) from error
-        if (peer.cluster_id, peer.role) != (identity.cluster_id, role):
-            raise StreamBroken(f"{peer.uri} is not a {role.value} of this cluster")
+        if peer.cluster_id != identity.cluster_id or peer.role not in roles:
+            raise StreamBroken(f"{peer.uri} is not a {roles[0].value} of this cluster")
 
     async def send(self, frame: bytes) -> None:
         await self.send_kind(_DATA, frame)
@@ -175,7 +176,7 @@ class _TcpListener:
     async def _serve(self, stream: _TcpStream) -> None:
         try:
             if self._identity is not None:
-                stream.check_peer(self._identity, self._peer_role)
+                stream.check_peer(self._identity, self._peer_role, Role.MANAGER)
             async with asyncio.timeout(OPEN_DEADLINE_S):
                 kind, method = await stream.receive_kind()
             handler = self._service.streams.get(method.decode(errors="replace"))

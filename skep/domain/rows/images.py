@@ -93,9 +93,9 @@ def split_holders(image: Image, nodes: Iterable[Node]) -> tuple[list[Node], list
     return live, [node for node in holders if node not in live]
 
 
-def image_port(attributes: Pairs) -> int | None:
-    """Return the port in a node's `PORT_ATTRIBUTE`, or None if it is absent or invalid."""
-    text = lookup(attributes, PORT_ATTRIBUTE) or ""
+def image_port(attributes: Pairs, name: str = PORT_ATTRIBUTE) -> int | None:
+    """Return the port in a node's attribute `name`, or None if it is absent or invalid."""
+    text = lookup(attributes, name) or ""
     return int(text) if re.fullmatch("[1-9][0-9]{0,4}", text) and int(text) <= 65535 else None
 
 

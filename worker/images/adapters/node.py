@@ -21,6 +21,7 @@ from skep.domain.messages.images import (
     PushJob,
     PushOutput,
 )
+from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.messages.session import NodeDirective, RegistryCredentials
 from skep.domain.rows.images import PORT_ATTRIBUTE, Blob
 from skep.domain.spec.imagename import ImageName, parse_image
@@ -78,6 +79,7 @@ class NodeImages(ReadOnly):
         self._work = BackgroundWork(env, "images", THREADS)
         self.store = BlobStore(Path(settings.directory))
         self.peers = Peers(env, self.store, self._work, managers, links)
+        self.streams = self.peers.streams
         self._transfers = Transfers(env, self._work)
         self._pushes = PushServer(env, self.store, self._work)
         self._listener: Listener | None = None
@@ -102,18 +104,25 @@ class NodeImages(ReadOnly):
     async def start(self) -> Pairs:
         """Start serving other nodes, and return the attributes for the node description.
 
-        If the port or the directory is unavailable, this node stores no images.
+        If the port or the directory is unavailable, this node stores no images. A node without an
+        engine serves only peer streams.
         """
-        if not self._settings.engine:
-            return ()
+        has_engine = bool(self._settings.engine)
         address = format_address((self._settings.host, self._settings.port))
         try:
-            await self._work.in_thread(self.store.prepare)
-            self._listener = await self.peers.listen(address)
+            if has_engine:
+                await self._work.in_thread(self.store.prepare)
+            self._listener = await self.peers.listen(address, serve_images=has_engine)
         except OSError as error:
             log.warning("images=%s not served why=%s", address, error)
             return ()
-        return ((PORT_ATTRIBUTE, self._listener.address.rpartition(":")[2]),)
+        port = self._listener.address.rpartition(":")[2]
+        peers = (PEER_PORT_ATTRIBUTE, port)
+        return ((PORT_ATTRIBUTE, port), peers) if has_engine else (peers,)
+
+    @property
+    def _stores_images(self) -> bool:
+        return self._listener is not None and bool(self._settings.engine)
 
     async def close(self) -> None:
         """Stop serving."""
@@ -154,7 +163,7 @@ class NodeImages(ReadOnly):
 
     async def share(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
         """Serve a registry image through the pull-through cache; see `NodeOffers.share`."""
-        return None if self._listener is None else await self.pull_cache.offer(name, login)
+        return await self.pull_cache.offer(name, login) if self._stores_images else None
 
     async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         return await self.pull_cache.digest(name, login)
@@ -213,7 +222,7 @@ class NodeImages(ReadOnly):
         self, job: PushJob, inputs: AsyncIterator[PushInput], respond: Respond
     ) -> None:
         """Receive the images of a push; see `PushServer`."""
-        if self._listener is None:
+        if not self._stores_images:
             await respond(PushOutput(problem=f"node {self._env.node} does not store images"))
             return
         await self._pushes.serve(job, inputs, respond)
@@ -225,7 +234,7 @@ class NodeImages(ReadOnly):
 
     async def run(self) -> None:
         """Replicate the images assigned to this node and delete unused ones, until canceled."""
-        if self._listener is None:
+        if not self._stores_images:
             return
         clean_at = self._env.now() + CLEAN_PERIOD_S
         while True:

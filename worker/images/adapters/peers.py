@@ -28,8 +28,9 @@ from skep.domain.spec.imagename import registry_of
 from skep.errors import CallError, Code, StreamBroken, invalid_field
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.certificates import read_caller
+from skep.rpc.peers import CONNECT, PeerStreams
 from skep.rpc.tcp import TcpTransport
-from skep.runtime.env import Env, Listener, Service, Stream, Transport
+from skep.runtime.env import Env, Listener, Service, Stream, StreamHandler, Transport
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
@@ -84,14 +85,18 @@ class Peers:
         self._work = work
         self._managers = managers
         self._links = links
+        self.streams = PeerStreams(env, links)
         self._slots = asyncio.Semaphore(READERS_LIMIT)
         self._shares = weakref.WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()
         self._rng = env.fork_rng("images")
         self.sent_bytes = self.received_bytes = 0
 
-    async def listen(self, address: str) -> Listener:
+    async def listen(self, address: str, *, serve_images: bool = True) -> Listener:
         """Start serving other nodes. Raises OSError if the address cannot be bound."""
-        return await self._links.listen(address, Service(streams={READ: self._serve}))
+        streams: dict[str, StreamHandler] = {CONNECT: self.streams.serve}
+        if serve_images:
+            streams[READ] = self._serve
+        return await self._links.listen(address, Service(streams=streams))
 
     def get_share(self, reader: str, pool: str) -> asyncio.Semaphore:
         """Return the semaphore that limits a peer's concurrency in `pool`.
@@ -101,7 +106,10 @@ class Peers:
         return self._shares.setdefault((reader, pool), asyncio.Semaphore(PEER_READERS_LIMIT))
 
     async def _serve(self, stream: Stream) -> None:
-        reader = read_caller(stream.certificate).identity.name if stream.certificate else ""
+        identity = read_caller(stream.certificate).identity if stream.certificate else None
+        if identity is not None and identity.role is not Role.WORKER:
+            raise CallError(Code.PERMISSION_DENIED, "only nodes may read images")
+        reader = "" if identity is None else identity.name
         async with self.get_share(reader, "requests"), self._slots:
             frame = await self._env.clock.within(REQUEST_DEADLINE_S, stream.receive())
             if frame is None:
