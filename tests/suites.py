@@ -150,6 +150,14 @@ SUITES: Mapping[str, Suite] = {
         needs_root=True,
         packages=_DOCKERD,
     ),
+    "backups": Suite(
+        "backups, restores, disaster recovery, volume moves and notifications, with real servers",
+        command=PYTEST,
+        paths=("backups",),
+        environment={"SKEP_TEST_BACKUPS": "1"},
+        needs_root=True,
+        packages={**_DOCKERD, "restic": "restic", "rsync": "rsync", "sshd": "openssh-server"},
+    ),
     "durability": Suite(
         "PostgreSQL loses no commit in 30 random operations; SEED=2 selects another sequence",
         command=(*PYTEST, "-s"),

@@ -8,16 +8,13 @@ The only deliberate difference is that RabbitMQ and MariaDB are tuned for a smal
 from __future__ import annotations
 
 import io
-import os
-import shutil
-import subprocess
 import tarfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.recipes.images import BASE, PATH, debian_layer, stand_in, users_layer
+from tests.support import conda
 from tests.support.images import Image, layer_of
-from tests.support.suite import Unavailable
 
 _TOOLS = ("mawk", "findutils", "tar", "gzip", "diffutils")
 _MARIADB = ("mariadb-server", "mariadb-backup", "galera-4", "procps")
@@ -37,7 +34,7 @@ innodb_log_file_size = 16M
 
 def build_valkey() -> dict[str, Image]:
     """Return the Valkey image by its name. Raises Unavailable."""
-    prefix = _install("valkey-server", "9.1")
+    prefix = conda.install("valkey-server", "9.1")
     trees = {
         f"usr/local/bin/{name}": prefix / "bin" / name for name in ("valkey-server", "valkey-cli")
     }
@@ -48,7 +45,7 @@ def build_valkey() -> dict[str, Image]:
 
 def build_rabbitmq() -> dict[str, Image]:
     """Return the RabbitMQ image by its name. Raises Unavailable."""
-    prefix = _install("rabbitmq-server", "4.2")
+    prefix = conda.install("rabbitmq-server", "4.2")
     trees = {
         "opt/erlang/lib/erlang": prefix / "lib/erlang",
         "opt/rabbitmq": prefix / "lib/rabbitmq",
@@ -104,15 +101,3 @@ def _copy_trees(trees: Mapping[str, Path]) -> bytes:
         for name, path in trees.items():
             tar.add(path, name, filter=lambda entry: None if entry.name.endswith("/src") else entry)
     return out.getvalue()
-
-
-def _install(package: str, version: str) -> Path:
-    """Return the prefix of a conda-forge package, downloading it on first use."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep-tests"
-    prefix = cache / f"conda-{package}-{version}"
-    if not (prefix / "bin" / package).exists():
-        if shutil.which("micromamba") is None:
-            raise Unavailable(f"requires micromamba to download {package}")
-        command = ("micromamba", "create", "--yes", "--quiet", "--prefix", prefix)
-        subprocess.run((*command, "--channel", "conda-forge", f"{package}={version}"), check=True)
-    return prefix

@@ -1,0 +1,1 @@
+"""Backups, restores, volume moves and notifications on real clusters."""
