@@ -20,6 +20,7 @@ from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.orchestrator.core import downgrades
+from skep.manager.orchestrator.core.holds import end_released_holds
 from skep.manager.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestrator.core.oneoffs import reconcile_one_off
 from skep.manager.orchestrator.core.plan import Plan
@@ -200,10 +201,12 @@ class Orchestrator(ServiceReconciler):
         if snapshot is None:
             return Plan()
         if snapshot.service.one_off is not None and not snapshot.service.is_removing:
-            return reconcile_one_off(snapshot)
-        if snapshot.spec.mode.is_job and not snapshot.service.is_removing:
-            return reconcile_job(snapshot, self.env.wall())
-        return reconcile(snapshot)
+            plan = reconcile_one_off(snapshot)
+        elif snapshot.spec.mode.is_job and not snapshot.service.is_removing:
+            plan = reconcile_job(snapshot, self.env.wall())
+        else:
+            plan = reconcile(snapshot)
+        return end_released_holds(snapshot, plan) if snapshot.service.holds else plan
 
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
         planned_for, plan = self._planned.pop(service_id, (None, Plan()))
@@ -218,12 +221,8 @@ class Orchestrator(ServiceReconciler):
                 tx.create(task)
         # This commit triggers another pass, which makes the decisions that did not fit.
         service = tx.get(Service, service_id)
-        if service is not None and plan.is_dequeued:
-            service = replace(service, queued_at_ns=None)
-            tx.update(service)
-        if service is not None and plan.budget_wait is not None:
-            service = replace(service, budget_wait=plan.budget_wait)
-            tx.update(service)
+        if service is not None:
+            service = _record_waits(tx, service, plan)
         if service is not None and plan.update is not None:
             service = replace(service, update=plan.update)
             tx.update(service)
@@ -313,6 +312,20 @@ class Reaper(ServiceReconciler):
         for row in tuple(tx.revisions_of(service_id)):
             if row.number not in needed:
                 tx.remove(Revision, row.id)
+
+
+def _record_waits(tx: Transaction, service: Service, plan: Plan) -> Service:
+    """Write what a service is waiting for, and return its row."""
+    changed = service
+    if plan.is_dequeued:
+        changed = replace(changed, queued_at_ns=None)
+    if plan.holds is not None:
+        changed = replace(changed, holds=plan.holds, hold_ended_at_ns=tx.now_ns)
+    if plan.budget_wait is not None:
+        changed = replace(changed, budget_wait=plan.budget_wait)
+    if changed is not service:
+        tx.update(changed)
+    return changed
 
 
 def _can_reuse(plan: Plan, planned_for: Snapshot, snapshot: Snapshot) -> bool:

@@ -17,14 +17,18 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def locked_reason(volume: Volume) -> str:
-    """Return why a volume is locked by a running restore, or "" if it is not."""
+    """Return why a volume is locked by a running operation, or "" if it is not."""
+    if volume.lock is not None:
+        return f"volume {volume.name} is being {volume.lock.activity}"
     return f"volume {volume.name} is being restored" if volume.restore_id else ""
 
 
 def unusable_reason(volume: Volume) -> str:
     """Return why a running or interrupted restore makes a volume unusable, or ""."""
-    if volume.restore_id or not volume.partly_restored_on:
+    if volume.restore_id:
         return locked_reason(volume)
+    if not volume.partly_restored_on:
+        return ""
     return incomplete_reason(volume, volume.partly_restored_on[0])
 
 

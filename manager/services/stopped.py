@@ -8,6 +8,7 @@ restarts after its dependencies.
 from __future__ import annotations
 
 from skep.domain.base import replace
+from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
@@ -32,12 +33,16 @@ def _queue_time(service: Service, now_ns: int) -> int | None:
     return None if service.spec.mode.is_job else now_ns
 
 
-def find_blocker(view: View, service: Service) -> str:
-    """Return the name of a service that a queued service must wait for, or "" if there is none."""
+def find_blocker(view: View, service: Service, hold: ServiceHold | None = None) -> str:
+    """Return the name of a service that a queued service must wait for, or "" if there is none.
+
+    With `hold`, the service is stopping or starting because of that hold.
+    """
+    is_stop = service.is_stopped if hold is None else not hold.is_released
     stack = view.get(Stack, service.stack_id or "")
     edges: dict[str, list[tuple[str, Condition]]] = {}
     for item in () if stack is None else stack.spec.dependencies:
-        source, target = (item.on, item.service) if service.is_stopped else (item.service, item.on)
+        source, target = (item.on, item.service) if is_stop else (item.service, item.on)
         edges.setdefault(source, []).append((target, item.condition))
     pending = edges.pop(service.name, [])
     while pending:
@@ -45,11 +50,7 @@ def find_blocker(view: View, service: Service) -> str:
         other = view.named(Service, name)
         if other is None or other.stack_id != service.stack_id:
             continue
-        if (
-            _is_stopping(view, other)
-            if service.is_stopped
-            else _is_starting(view, other, condition)
-        ):
+        if _is_stopping(view, other) if is_stop else _is_starting(view, other, condition):
             return name
         # The dependency may be indirect, for example through a migration.
         pending += edges.pop(name, [])
@@ -58,7 +59,12 @@ def find_blocker(view: View, service: Service) -> str:
 
 def _is_stopping(view: View, service: Service) -> bool:
     tasks = view.tasks_of_service(service.id)
-    return service.is_stopped and any(_is_alive(view, task) for task in tasks)
+    holds = [hold for hold in service.holds if not (hold.is_released or service.spec.mode.is_job)]
+    return any(
+        (service.is_stopped or any(hold.covers(task.slot) for hold in holds))
+        and _is_alive(view, task)
+        for task in tasks
+    )
 
 
 def _is_alive(view: View, task: Task) -> bool:

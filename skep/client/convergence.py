@@ -105,7 +105,7 @@ def is_stalled(view: ServiceView) -> bool:
     tolerated failed slots.
     """
     service, update = view.service, view.service.update
-    if service.budget_wait:
+    if service.budget_wait or service.holds:
         return False
     is_updated = (
         update is not None

@@ -106,6 +106,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
     if service.is_removing:
         return _diagnose_removal(inputs)
     findings = [
+        *_hold_findings(inputs),
         *_budget_findings(inputs),
         *_slot_findings(inputs),
         *_update_findings(inputs),
@@ -227,6 +228,7 @@ def _slot_findings(inputs: DiagnosisInput) -> list[Observation]:
     findings = group_findings(
         (_slot_name(inputs, history[-1]), _diagnose_slot(inputs, history))
         for _, history in sorted(histories.items())
+        if not inputs.service.hold_reason(history[-1].slot)
     )
     missing = inputs.view.desired - len(histories)
     if missing > 0:
@@ -272,6 +274,12 @@ def _node_name(inputs: DiagnosisInput, task: Task) -> str:
 
 
 # ------------------------------------------------------------------------------- update
+
+
+def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:
+    reason = "" if inputs.service.is_stopped else inputs.service.hold_reason()
+    advice = "its tasks start automatically afterward"
+    return [Observation(subject="on hold", message=reason, advice=advice)] if reason else []
 
 
 def _budget_findings(inputs: DiagnosisInput) -> list[Observation]:

@@ -67,6 +67,8 @@ def describe_service(view: ServiceView) -> Description:
         return (
             Description("busy", "Stopping", "") if is_stopping else Description("", "Stopped", "")
         )
+    if reason := view.service.hold_reason():
+        return Description("busy", "On hold", view.service.budget_wait or reason)
     reasons, update = problems(view), view.service.update
     if view.phase in _WITH_REASON and update is not None and update.reason:
         reasons = (update.reason, *reasons)
@@ -80,7 +82,8 @@ def describe_service(view: ServiceView) -> Description:
 def is_failing(view: ServiceView) -> bool:
     """Return whether a service is displayed as failing."""
     has_problems = view.phase in (Phase.STARTING, Phase.GAVE_UP) and any(
-        not problem.is_unready for problem in view.problems
+        not problem.is_unready and problem.text != view.service.hold_reason()
+        for problem in view.problems
     )
     return has_problems or view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED)
 

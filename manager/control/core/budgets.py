@@ -13,15 +13,11 @@ from skep.domain.messages.control import (
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState
-from skep.manager.orchestrator.core.disruptions import find_violation
 from skep.manager.orchestrator.core.slots import is_running, slots_of
-from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import ignore_budget
-from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 
@@ -62,7 +58,10 @@ def _override_service(tx: Transaction, service: Service) -> bool:
     same_revision = {(task.slot, task.revision) for task in tasks if task.status.is_available}
     is_updating = ignore_budget(tx, service)
     pending = (t for t in tasks if not is_updating or (t.slot, t.revision) in same_revision)
-    return _override_successors(tx, pending) or is_updating
+    if service.holds:
+        holds = tuple(replace(hold, ignores_budget=True) for hold in service.holds)
+        tx.update(replace(find(tx, Service, service.id), holds=holds))
+    return _override_successors(tx, pending) or is_updating or bool(service.holds)
 
 
 def _override_stack(tx: Transaction, stack: Stack, names: tuple[str, ...]) -> bool:
@@ -94,20 +93,3 @@ def _override_successors(tx: Transaction, tasks: Iterable[Task]) -> bool:
         if not task.ignores_budget:
             tx.update(replace(task, ignores_budget=True))
     return bool(successors)
-
-
-def describe_violation(view: View, tasks: Iterable[Task], now_ns: int) -> str:
-    """Return how stopping these tasks now would exceed a budget, or "" if it would not."""
-    tasks = [task for task in tasks if task.is_wanted and task.status.is_available]
-    after = Transaction(view, now_ns)
-    for service_id in dict.fromkeys(task.service_id for task in tasks):
-        service = view.get(Service, service_id)
-        own = [task for task in tasks if task.service_id == service_id]
-        if service is None:
-            continue
-        if reason := find_violation(read_snapshot(after, service, now_ns), own):
-            return f"stopping {own[0].name} may cost its cluster the quorum: {reason}"
-        # Several services of a group may be affected.
-        for task in own:
-            after.update(replace(task, desired_state=DesiredState.SHUTDOWN))
-    return ""

@@ -14,10 +14,10 @@ from skep.domain.rows.nodes import (
     NodeState,
 )
 from skep.errors import invalid_field
-from skep.manager.control.core.budgets import describe_violation
 from skep.manager.dispatcher.core.statuses import as_orphaned
 from skep.manager.identity.core.joining import revoke
 from skep.manager.images.core.registry import why_needed_for_images
+from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.resources.core.checks import check_version
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.losses import find_volume_blocker, lose_volumes

@@ -26,7 +26,7 @@ from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
-from skep.manager.control.core.budgets import describe_violation
+from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import is_running, sort_by_age
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed

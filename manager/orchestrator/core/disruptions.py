@@ -13,15 +13,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from skep.domain.base import SECOND_NS, NodeId
+from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.members import find_leader
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState
 from skep.manager.orchestrator.core import availability
 from skep.manager.orchestrator.core.availability import Member, is_available, list_members
 from skep.manager.orchestrator.core.plan import Decision, Plan
-from skep.manager.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestrator.core.snapshot import Snapshot, read_snapshot
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
 
 # Neither heartbeats nor the tasks of other services trigger a pass over a waiting service.
 RECHECK_NS = SECOND_NS // 2
@@ -82,6 +84,7 @@ class Ledger:
             (is_update and task.revision != service.task_revision)
             or (node is not None and node.ignores_budget)
             or task.slot in self._forced_slots
+            or any(hold.ignores_budget and hold.covers(task.slot) for hold in service.holds)
         )
 
     def describe(self, task: Task) -> str:
@@ -119,6 +122,7 @@ def _requested_at_ns(snapshot: Snapshot) -> int:
     serving = {task.slot for task in snapshot.tasks if is_available(snapshot, task)}
     times_ns = [
         0 if update is None else update.started_at_ns,
+        *(hold.changed_at_ns for hold in snapshot.service.holds),
         *(node.updated_at_ns for node in nodes if node.availability is Availability.DRAIN),
         *(task.created_at_ns for task in snapshot.tasks if task.is_wanted and task.slot in serving),
     ]
@@ -208,4 +212,21 @@ def find_violation(snapshot: Snapshot, tasks: Iterable[Task]) -> str:
         if not ledger.allows([task]):
             return ledger.describe(task)
         ledger.charge([task])
+    return ""
+
+
+def describe_violation(view: View, tasks: Iterable[Task], now_ns: int) -> str:
+    """Return how stopping these tasks now would exceed a budget, or "" if it would not."""
+    tasks = [task for task in tasks if task.is_wanted and task.status.is_available]
+    after = Transaction(view, now_ns)
+    for service_id in dict.fromkeys(task.service_id for task in tasks):
+        service = view.get(Service, service_id)
+        own = [task for task in tasks if task.service_id == service_id]
+        if service is None:
+            continue
+        if reason := find_violation(read_snapshot(after, service, now_ns), own):
+            return f"stopping {own[0].name} may cost its cluster the quorum: {reason}"
+        # Several services of a group may be affected.
+        for task in own:
+            after.update(replace(task, desired_state=DesiredState.SHUTDOWN))
     return ""

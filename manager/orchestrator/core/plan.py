@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from skep.domain.base import replace
+from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
 from skep.domain.rows.updates import UpdateStatus
@@ -92,6 +93,8 @@ class Plan:
     """Whether it is now the turn of the service's queued stop, start or restart."""
     budget_wait: str | None = None
     """The service's new `budget_wait`, if it changes."""
+    holds: tuple[ServiceHold, ...] | None = None
+    """The service's remaining holds, if any has ended."""
     depends_on_budget: bool = False
     """Whether the plan stops tasks under a budget, and so depends on heartbeats and on other
     services.
@@ -131,5 +134,5 @@ class Plan:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
         is_unchanged = self.update is None and self.rollback_reason is None and self.job is None
-        is_unchanged = is_unchanged and self.budget_wait is None
+        is_unchanged = is_unchanged and self.budget_wait is None and self.holds is None
         return not has_decided and is_unchanged and self.one_off is None and not self.is_dequeued

@@ -51,6 +51,7 @@ from skep.manager.orchestrator.core.eviction import (
     move_slot,
     replace_lost,
 )
+from skep.manager.orchestrator.core.holds import stop_held_slots
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import (
     effective_order,
@@ -65,7 +66,7 @@ from skep.manager.orchestrator.core.restart import (
     next_start_at_ns,
     start_when_due,
 )
-from skep.manager.orchestrator.core.rollout import advance_update
+from skep.manager.orchestrator.core.rollout import UpdateStep, advance_update
 from skep.manager.orchestrator.core.slots import (
     Slot,
     is_done,
@@ -101,7 +102,11 @@ def reconcile(snapshot: Snapshot) -> Plan:
     retained = desired.retained
     _remove_surplus(slots, desired, plan)
     _create_missing(snapshot, desired, plan)
-    step = advance_update(snapshot, retained, desired.count, plan)
+    step = (
+        UpdateStep(stop_held_slots(snapshot, retained, plan))
+        if snapshot.service.holds
+        else advance_update(snapshot, retained, desired.count, plan)
+    )
     if plan.rollback_reason is not None:
         # The next pass uses the rolled-back spec, so do not start anything for the current spec.
         return Plan(update=plan.update, rollback_reason=plan.rollback_reason)
@@ -146,7 +151,7 @@ def _is_settled(
     creates initial tasks that can start immediately. `unconverged` lists the retained slots that
     have not converged.
     """
-    if plan.update is not None or plan.recheck_at_ns is not None:
+    if plan.update is not None or plan.recheck_at_ns is not None or snapshot.service.holds:
         return False
     for decision in plan.decisions:
         if decision.updated:

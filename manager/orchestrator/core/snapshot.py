@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import SECOND_NS, NodeId, TaskId
 from skep.domain.members import is_numbered
 from skep.domain.options.constraints import are_met
+from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
@@ -79,6 +80,8 @@ class Snapshot:
     """Returns whether a task has data that exists only on its node."""
     queue_blocker: Callable[[], str] = str
     """Returns the name of the service that a queued stop, start or restart waits for, or ""."""
+    hold_blocker: Callable[[ServiceHold], str] = lambda _: ""
+    """Returns the name of the service that a hold or its release waits for, or ""."""
     budget: Callable[[], DisruptionBudget | None] = lambda: None
     """Returns the disruption budget that applies to the service."""
     budget_peers: Callable[[], Sequence[Snapshot]] = tuple
@@ -428,6 +431,7 @@ def read_snapshot(
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
         queue_blocker=lambda: find_blocker(view, service),
+        hold_blocker=lambda hold: find_blocker(view, service, hold),
         budget=functools.cache(lambda: find_budget(view, service)),
         budget_peers=lambda: [
             read_snapshot(view, peer, now_ns, new_id, silent_ns)

@@ -103,7 +103,7 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
         )
         # An operator must restore or accept the files anyway, and the old nodes cannot finish a
         # restore.
-        new.tables.put(replace(restored, partly_restored_on=()))
+        new.tables.put(replace(restored, partly_restored_on=(), lock=None))
     return new
 
 

@@ -107,7 +107,8 @@ def service_view(view: View, service: Service) -> ServiceView:
     missing_vips, update = _networks_without_vip(view, service), service.update
     errors = (
         *((Problem(text=service.budget_wait),) if service.budget_wait else ()),
-        *_problems(service, tasks),
+        *((Problem(text=service.hold_reason()),) if service.holds and count else ()),
+        *_problems(service, _without_held(service, tasks)),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
         *readiness_problems(tasks, SLOTS_LIMIT),
@@ -124,6 +125,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         is_converged=(
             len(up_to_date) + len(done) == count
             and not has_leftovers
+            and not (service.holds and up_to_date)
             and not service.is_removing
             and _has_allocated_ports(service)
             and not missing_vips
@@ -136,6 +138,10 @@ def service_view(view: View, service: Service) -> ServiceView:
         killed=list_killed(view, snapshot),
     )
     return with_phase(status)
+
+
+def _without_held(service: Service, tasks: tuple[Task, ...]) -> tuple[Task, ...]:
+    return tuple(t for t in tasks if not service.hold_reason(t.slot)) if service.holds else tasks
 
 
 def _stopped_view(snapshot: Snapshot) -> ServiceView:

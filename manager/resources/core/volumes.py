@@ -298,7 +298,9 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
     """
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
-    if request.accepts_partial and row.partly_restored_on and not row.restore_id:
+    if reason := locked_reason(row):
+        raise failed_precondition(reason)
+    if request.accepts_partial and row.partly_restored_on:
         return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
     if reason := unusable_reason(row):
         raise failed_precondition(reason)

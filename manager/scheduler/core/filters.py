@@ -103,6 +103,8 @@ class TaskRequirements(Struct, frozen=True):
     """For members that run one per node, the names of their local storage, with templates."""
     member_count: int = 0
     """The number of such members."""
+    is_held: bool = False
+    """Whether an operation keeps the task's slot stopped."""
 
 
 Held = tuple[str, Hashable]

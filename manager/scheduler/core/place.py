@@ -116,8 +116,8 @@ def place(
         requirements = requirements_of(task)
         if requirements is None:
             continue
-        if requirements.awaits_port:
-            yield Placement(task, None, NO_PORT_YET)
+        if requirements.is_held or requirements.awaits_port:
+            yield Placement(task, None, None if requirements.is_held else NO_PORT_YET)
             continue
         key = (task.service_id, task.revision)
         # Volumes and per-node replica limits depend on the slot.
@@ -202,7 +202,7 @@ def place_as_replacement(
     no other task gets the resources that they share.
     """
     task, requirements = placement.task, requirements_of(placement.task)
-    if requirements is None or requirements.awaits_port:
+    if requirements is None or requirements.awaits_port or requirements.is_held:
         return placement
     requirements = places.restrict(requirements)
     allowed = loads if requirements.nodes is None else requirements.nodes

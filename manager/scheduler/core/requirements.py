@@ -39,6 +39,7 @@ class RequirementsReader:
         self._cache: dict[tuple[ServiceId, int], TaskRequirements | None] = {}
         self._storage: dict[tuple[ServiceId, int], ServiceStorage | None] = {}
         self._reader = StorageReader(view)
+        self._held: dict[ServiceId, Service] = {}
 
     def read(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements, or None if its revision was deleted."""
@@ -54,6 +55,10 @@ class RequirementsReader:
                 group = None if storage is None else storage.group
                 requirements = restrict_to_paths(self._view, requirements, service, spec, group)
                 self._cache[key] = requirements
+                if service.holds:
+                    self._held[service.id] = service
+        if (held := self._held.get(task.service_id)) is not None:
+            requirements = replace(requirements, is_held=bool(held.hold_reason(task.slot)))
         storage = self._storage[key]
         # Storage depends on the slot.
         return requirements if storage is None else storage.add_to(requirements)
@@ -112,7 +117,9 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
     reader = RequirementsReader(view)
     loads = loads_by_node({node.id: node for node in view.all(Node)})
     count_loads(loads, view.all(Task), reader.without_storage, 0)
-    places = VolumeLocations((replace(volume, lost=()) for volume in view.all(Volume)), loads)
+    places = VolumeLocations(
+        (replace(volume, lost=(), lock=None) for volume in view.all(Volume)), loads
+    )
     all_requirements = [
         places.restrict(requirements)
         for task in tasks

@@ -200,7 +200,7 @@ class Usage:
         self._changed_services.add(service.id)
         has_other_ports = ((old and old.ports) or ()) != (service.ports or ())
         self.may_have_capacity |= has_other_ports
-        if has_other_ports or old is None or old.spec != service.spec:
+        if has_other_ports or old is None or old.spec != service.spec or old.holds != service.holds:
             self.due.update(self._waiting.get(service.id, {}))
 
     # ----------------------------------------------------------------- recounting nodes
@@ -279,6 +279,7 @@ def equivalence_key(requirements: TaskRequirements) -> Hashable:
         requirements.volumes
         or requirements.path_nodes is not None
         or requirements.awaits_port
+        or requirements.is_held
         or requirements.task.pinned_node_id is not None
     ):
         return None

@@ -30,7 +30,7 @@ from skep.manager.scheduler.core.filters import (
     accepts_tasks,
     incompatibility,
 )
-from skep.manager.services.restores import unusable_reason
+from skep.manager.services.restores import locked_reason, unusable_reason
 
 # Maximum number of nodes named in an explanation.
 _SHOWN_NODES = 3
@@ -68,6 +68,7 @@ class VolumeLocations:
         self._locked = {
             volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
         }
+        self._guarded = {volume.name: volume for volume in volumes if volume.lock is not None}
 
     def restrict(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements, restricted to the nodes that the task's storage allows.
@@ -75,12 +76,34 @@ class VolumeLocations:
         A pinned task is restricted to its node and uses that node's volumes. The requirements are
         unchanged if any node is allowed.
         """
+        requirements = self._follow_data(requirements)
+        for use in requirements.volumes if self._guarded else ():
+            nodes = frozenset(self._loads) if requirements.nodes is None else requirements.nodes
+            if excluded := self._find_exclusions(use, requirements.task, nodes):
+                reasons = (*requirements.pins, *sorted(set(excluded.values()))[:_SHOWN_NODES])
+                requirements = replace(requirements, nodes=nodes.difference(excluded), pins=reasons)
+        return requirements
+
+    def _find_exclusions(
+        self, use: VolumeUse, task: Task, nodes: frozenset[NodeId]
+    ) -> dict[NodeId, str]:
+        """Return the nodes on which a task may not use a volume, each with the reason."""
+        excluded = {}
+        for node_id in nodes if use.name_on is not None or use.name in self._guarded else ():
+            self.effort += 1 if use.name_on is None else _TEMPLATE_EFFORT
+            name = use.name if use.name_on is None else use.name_on(self._loads[node_id].node)
+            volume = self._guarded.get(name)
+            if volume and volume.lock and volume.lock.excludes(task.service_id, node_id):
+                excluded[node_id] = locked_reason(volume)
+        return excluded
+
+    def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:
         task = requirements.task
         is_free = not requirements.volumes and requirements.path_nodes is None
         if is_free and task.pinned_node_id is None:
             return requirements
         if task.origin is not None:
-            return replace(self.restrict(_as_origin(requirements)), task=task)
+            return replace(self._follow_data(_as_origin(requirements)), task=task)
         pins = [
             pin for use in requirements.volumes if (pin := self._pin(use, requirements)) is not None
         ]

@@ -179,6 +179,8 @@ class DependencyChecker:
 
     def _is_healthy(self, status: ServiceView) -> bool:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
+        if status.service.holds and status.desired:
+            return False
         if status.is_converged or (_is_updated(status) and not self._unready_tasks(status)):
             return True
         if status.phase is not Phase.STARTING or not status.running:
@@ -315,7 +317,9 @@ class DependencyChecker:
         spec = status.service.spec
         # A task that was ready gets the full time to recover, however long the deploy has run.
         unready_at_ns = (task.ready_changed_at_ns for task in self._unready_tasks(status))
-        since_ns = max(since_ns, self._update.started_at_ns, *unready_at_ns)
+        since_ns = max(
+            since_ns, self._update.started_at_ns, status.service.hold_ended_at_ns, *unready_at_ns
+        )
         return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
 
 
@@ -342,7 +346,7 @@ def _has_deadline(status: ServiceView) -> bool:
 
     Jobs may run for as long as they need, and updates have separate deadlines.
     """
-    is_changing = status.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
+    is_changing = status.phase in (Phase.UPDATING, Phase.ROLLING_BACK) or status.service.holds
     return not status.is_converged and not is_changing and not status.service.spec.mode.is_job
 
 

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import (
     Cluster,
     IdempotencyRecord,
     Object,
+    Service,
     Task,
     TaskUser,
     Volume,
@@ -70,6 +71,8 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
     match row:
         case Cluster():
             return replace(row, id=cluster_id, block=block)
+        case Service():
+            return replace(row, holds=())
         case Volume():
             return replace(row, locations=(), former_locations=())
     return row

@@ -29,6 +29,7 @@ from skep.domain.base import (
     replace,
     wire_name,
 )
+from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
@@ -196,6 +197,16 @@ class Service(Object, frozen=True, kw_only=True):
     """If set, an update, rollback, restart, drain or move is waiting for the disruption budget. The
     text names the unavailable members.
     """
+    holds: tuple[ServiceHold, ...] = ()
+    """The backups, restores and moves that keep some or all slots stopped."""
+    hold_ended_at_ns: int = 0
+    """When the last hold ended. The deadlines of updates count from this time at the earliest."""
+
+    def hold_reason(self, slot: int | None = None) -> str:
+        """Return why an operation keeps a slot (by default, any slot) stopped, or ""."""
+        holds = [hold for hold in self.holds if slot is None or hold.covers(slot)]
+        waiting = "waiting for its dependencies to start" if holds else ""
+        return next((hold.reason for hold in holds if not hold.is_released), waiting)
 
     @property
     def is_rolled_back(self) -> bool:
@@ -607,6 +618,8 @@ class Volume(Object, frozen=True, kw_only=True):
     """Whether `project_path` is a file. The volume then holds it under its base name."""
     last_writer: VolumeWriter | None = None
     """The last removed service that wrote to the volume, if it had a hostname or members."""
+    lock: VolumeLock | None = None
+    """Set while the volume is being backed up, restored from such a backup, or moved."""
 
     @property
     def is_bind(self) -> bool:
