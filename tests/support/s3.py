@@ -101,6 +101,10 @@ class SeaweedServer(S3Server):
                 "/*/locks/*": ["s3:DeleteObject"],
             }
         )
+        # Users in a configuration file do not see policies that are added at run time.
+        for keys, grant in ((self.manager, "-actions=Admin"), (self.worker, "-policies=worker")):
+            user = "-user={0} -access_key={0} -secret_key={1}".format(*keys)
+            self._run_shell(f"s3.configure {user} {grant} -apply")
 
     def _run_shell(self, line: str) -> None:
         command = (
@@ -117,13 +121,12 @@ class SeaweedServer(S3Server):
         )
 
     def _prepare_command(self) -> Sequence[str]:
-        (self._root / "s3.json").write_text(json.dumps(self._build_config()))
         servers = ("master", "volume", "filer")
         flags = [f"{server}.{port}" for server in servers for port in ("port", "port.grpc")]
         ports = zip((*flags, "s3.port.grpc"), self._internal_ports, strict=True)
         return (
             *(_find_weed(), "-logtostderr", "server", f"-dir={self.directory}", f"-ip={self.host}"),
-            *("-s3", "-s3.config=s3.json", f"-s3.port={self.port}", "-s3.port.iceberg=0"),
+            *("-s3", f"-s3.port={self.port}", "-s3.port.iceberg=0"),
             *("-volume.max=100", "-master.volumeSizeLimitMB=1024", "-master.raftHashicorp"),
             *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),
             *(f"-{flag}={port}" for flag, port in ports),
@@ -138,18 +141,6 @@ class SeaweedServer(S3Server):
         path = self._root / "policy.json"
         path.write_text(json.dumps({"Version": "2012-10-17", "Statement": statements}))
         self._run_shell(f"s3.policy -put -name worker -file {path}")
-
-    def _build_config(self) -> dict[str, object]:
-        manager, worker = (
-            [{"accessKey": keys.access_key, "secretKey": keys.secret_key}]
-            for keys in (self.manager, self.worker)
-        )
-        return {
-            "identities": [
-                {"name": "manager", "credentials": manager, "actions": ["Admin"]},
-                {"name": "worker", "credentials": worker, "policyNames": ["worker"]},
-            ],
-        }
 
 
 @contextlib.contextmanager
