@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,6 +35,8 @@ class Child:
     name: str
     mailbox: Mailbox[Any]
     make: Callable[[], Actor[Any]]
+    start_after: Callable[[], Awaitable[None]] | None = None
+    """If set, the actor is created only after this function has returned."""
 
 
 class Supervisor:
@@ -80,6 +82,8 @@ class Supervisor:
                 log.error("supervisor=%s child=%s did not stop in time", self._name, name)
 
     async def _supervise(self, child: Child) -> None:
+        if child.start_after is not None:
+            await child.start_after()
         failures: list[Monotonic] = []
         while not self._is_stopping:
             try:
