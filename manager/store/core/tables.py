@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.rows.authority import Authority, Certificate, Revocation
+from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -59,6 +60,10 @@ TABLES: Mapping[str, type[Object]] = {
     "task_user": TaskUser,
     "stack_revision": StackRevision,
     "image": Image,
+    "backup_settings": BackupSettings,
+    "backup_destination": BackupDestination,
+    "backup_series": BackupSeries,
+    "backup": Backup,
 }
 """All tables by their on-disk name, in snapshot order."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import SECOND_NS, Pairs, Struct, replace
+from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
@@ -441,6 +442,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     """Whether the replicas are members of a cluster, each with a separate identity and data."""
     disruption_budget: DisruptionBudget | None = None
     """If absent, `skep.domain.members.budget_of` chooses the default."""
+    backup: BackupSpec | None = None
 
     @property
     def restart(self) -> RestartPolicy:

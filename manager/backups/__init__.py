@@ -1,0 +1,1 @@
+"""Scheduled backups of volumes and of the cluster."""

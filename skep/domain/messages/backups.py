@@ -1,0 +1,70 @@
+"""Backup and restore jobs that the leader runs on nodes."""
+
+from __future__ import annotations
+
+import enum
+
+from skep.domain.base import NodeId, Pairs, Struct, TaskId, redacted_repr
+from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
+
+
+class Repository(Struct, frozen=True, kw_only=True):
+    """Everything that is needed to open one restic repository."""
+
+    path: str
+    password: str
+    endpoint: BackupEndpoint | None = None
+    """The external server. If absent, the repository is on the node `node_id`."""
+    credentials: BackupCredentials = BackupCredentials()
+    node_id: NodeId | None = None
+
+    def __repr__(self) -> str:
+        """Return the representation with the password redacted."""
+        return redacted_repr(self, "password")
+
+
+class BackupAction(enum.Enum):
+    """A step of a backup or restore. Every step except LOAD_DUMP can be repeated safely."""
+
+    SAVE_FILES = "save-files"
+    """Save the volume's files as a snapshot."""
+    SAVE_DUMP = "save-dump"
+    """Run `command` in the task, and save its output as a snapshot."""
+    STAGE = "stage"
+    """Restore the snapshot next to the volume. Without a snapshot, stage an empty directory."""
+    SWAP = "swap"
+    """Replace the volume's files with the staged files, and set the previous files aside."""
+    LOAD_DUMP = "load-dump"
+    """Run `command` in the task, with the snapshot's dump as its input."""
+    COMMIT = "commit"
+    """Delete the files that SWAP set aside."""
+    REVERT = "revert"
+    """Undo STAGE and SWAP, however far they got."""
+
+
+class BackupJob(Struct, frozen=True, kw_only=True):
+    """A `BackupAction`, as sent to a node. The volume is located as in `VolumeJob`."""
+
+    action: BackupAction
+    operation_id: str
+    """Identifies the backup run or the restore that this step belongs to."""
+    volume: str
+    driver: str = ""
+    driver_options: Pairs = ()
+    engine: str = ""
+    """The engine that has the volume. Only STAGE creates a missing volume."""
+    is_confined: bool = False
+    """Whether the job runs with a deployer's permissions."""
+    repository: Repository | None = None
+    snapshot_id: str = ""
+    """The snapshot to restore or, when saving, the latest good snapshot."""
+    task_id: TaskId | None = None
+    command: str = ""
+
+
+class BackupResult(Struct, frozen=True, kw_only=True):
+    """The result of a successful `BackupJob`. Only the SAVE actions set its fields."""
+
+    snapshot_id: str = ""
+    size_bytes: int = 0
+    file_count: int = 0

@@ -1,0 +1,121 @@
+"""Database rows for scheduled backups: settings, destinations and the catalog."""
+
+from __future__ import annotations
+
+import enum
+
+from skep.domain.base import NodeId, Struct, redacted_repr
+from skep.domain.rows.objects import Object
+from skep.domain.spec.backups import BackupPolicy
+
+SETTINGS_ID = "backups"
+"""The ID of the `BackupSettings` row."""
+
+CLUSTER_REPOSITORY = "cluster"
+"""The path of the repository that holds the cluster's database and built-in images."""
+
+
+class BackupSettings(Object, frozen=True, kw_only=True):
+    """The singleton row with cluster-wide settings. It is created on first use."""
+
+    recovery_key: str = ""
+    """The secret from which all repository passwords are derived. Workers never receive it."""
+    policy: BackupPolicy | None = None
+    is_paused: bool = False
+    """Whether backup schedules, retention, scheduled jobs and notifications are paused, because the
+    cluster was restored and the old cluster may still be running.
+    """
+
+    def __repr__(self) -> str:
+        """Return the representation with the key redacted."""
+        return redacted_repr(self, "recovery_key")
+
+
+class BackupCredentials(Struct, frozen=True, kw_only=True):
+    """Credentials for a destination. The API never returns them."""
+
+    user: str = ""
+    """The S3 access key ID, or the SFTP user."""
+    secret: str = ""
+    """The S3 secret access key, or the SSH private key."""
+
+    def __repr__(self) -> str:
+        """Return the representation with the secret redacted."""
+        return redacted_repr(self, "secret")
+
+
+class BackupEndpoint(Struct, frozen=True, kw_only=True):
+    """The address and identity of an external storage server."""
+
+    url: str
+    """In restic's syntax: `s3:https://HOST/BUCKET[/PREFIX]` or `sftp://HOST[:PORT]//PATH`."""
+    region: str = ""
+    """For S3, the bucket's region."""
+    ca_certificate: str = ""
+    """For S3, a CA certificate in PEM format to trust instead of the system's certificates."""
+    host_key: str = ""
+    """For SFTP, the server's public key, as `TYPE BASE64`."""
+
+
+class BackupDestination(Object, frozen=True, kw_only=True):
+    """A location for backups, defined by an admin. Its ID is its name.
+
+    `NODES_DESTINATION` has a row only if its settings were changed.
+    """
+
+    endpoint: BackupEndpoint | None = None
+    """Absent for `NODES_DESTINATION`."""
+    manager_credentials: BackupCredentials = BackupCredentials()
+    """Credentials with full access, which never leave the managers."""
+    worker_credentials: BackupCredentials = BackupCredentials()
+    """Credentials that a worker receives for the duration of a job."""
+
+
+class BackupKind(enum.Enum):
+    """The content of a backup."""
+
+    FILES = "files"
+    DUMP = "dump"
+    CLUSTER = "cluster"
+
+
+class RepositoryLocation(Struct, frozen=True, kw_only=True):
+    """The location of a restic repository."""
+
+    destination: str
+    path: str
+    """The path below the destination's address."""
+    node_id: NodeId | None = None
+    """For `NODES_DESTINATION`, the node that stores the repository."""
+
+
+class BackupSeries(Object, frozen=True, kw_only=True):
+    """The backup state of one copy of a volume, or of the cluster. It outlives the volume."""
+
+    volume: str = ""
+    """The volume's name, or "" for the cluster's database and images."""
+    volume_id: str = ""
+    stack: str = ""
+    service: str = ""
+    slot: int = 0
+    """The slot of `service` that uses this copy, or 0 if all nodes share the volume."""
+    repository: RepositoryLocation | None = None
+    """The repository that receives the next backup."""
+
+
+class Backup(Object, frozen=True, kw_only=True):
+    """A complete backup that has been read back successfully. Failed attempts have no row."""
+
+    series_id: str
+    kind: BackupKind
+    repository: RepositoryLocation
+    snapshot_id: str
+    """The full ID of the restic snapshot."""
+    taken_at_ns: int
+    """When the backup started. It may not contain later writes."""
+    size_bytes: int = 0
+    """The size of the content, before deduplication and compression."""
+    is_possibly_inconsistent: bool = False
+    """Whether a running task could write to the files while they were read."""
+    is_damaged: bool = False
+    """Whether a later read found missing or corrupt data."""
