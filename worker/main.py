@@ -214,7 +214,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         removals.apply_directive(directive)
         images.apply_directive(directive)
 
-    volumes = VolumeOperations(env, engines.storage, engines.docker, launcher)
+    volumes = VolumeOperations(env, engines.storage, engines.docker, launcher, images.streams)
     removals = VolumeRemovals(
         env, volumes.remove, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)
     )

@@ -25,10 +25,17 @@ SERVICE = "skep.v1.Control"
 CALL_DEADLINE_S = 120.0
 """How long a manager waits for the leader to respond to one of `LAZY_CALLS`."""
 
-LAZY_MUTATIONS: Mapping[str, str] = {}
+LAZY_MUTATIONS: Mapping[str, str] = {
+    "MoveVolumes": "skep.manager.moves.core.api",
+    "CancelVolumeMove": "skep.manager.moves.core.api",
+    "RemoveOldCopy": "skep.manager.moves.core.api",
+}
 """Writes, with the same signatures as `skep.manager.control.service.MUTATIONS`."""
 
-LAZY_READS: Mapping[str, str] = {}
+LAZY_READS: Mapping[str, str] = {
+    "ListVolumeMoves": "skep.manager.moves.reads",
+    "PlanDrain": "skep.manager.moves.reads",
+}
 """Reads: `(context, request) -> response`, optionally async. They honor `allow_stale`."""
 
 LAZY_CALLS: Mapping[str, str] = {}

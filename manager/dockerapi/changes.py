@@ -14,7 +14,7 @@ from skep.domain.messages import control, files, joining
 from skep.domain.messages.autolock import AutolockSet, SetAutolockRequest
 from skep.domain.options.docker import service_from_docker
 from skep.domain.options.values import BadValue
-from skep.domain.rows.nodes import Node, NodeRole
+from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Registry, Secret, Service
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import ServiceSpec
@@ -282,8 +282,13 @@ class WriteHandlers:
             labels_set=desired.labels_set,
             labels_removed=desired.labels_removed,
         )
+        warnings: list[str] = []
+        if desired.availability is Availability.DRAIN is not node.availability:
+            from skep.manager.resources.core.drains import list_drain_warnings
+
+            warnings = list_drain_warnings(self._context.tables, [node])
         await self._call(f"{CONTROL}UpdateNode", change, Node)
-        return Response()
+        return json_response({"Warnings": warnings}) if warnings else Response()
 
     async def _remove_node(self, request: Request, ref: str) -> Response:
         await self._context.authorize("RemoveNode")

@@ -60,6 +60,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             ADMINS,
             BATCH,
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
+            "MoveVolumes ListVolumeMoves CancelVolumeMove RemoveOldCopy PlanDrain "
             "AcceptDuplicate DismissDuplicate "
             "TransferLeadership Backup SetAutolock GetUnlockKey EnableStorage",
         ),

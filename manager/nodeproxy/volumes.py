@@ -88,7 +88,13 @@ class VolumeOperations:
             raise failed_precondition(reason)
         candidates = candidate_nodes(view, volume, request)
         connected = [node for node in candidates if sessions.session_of(node.id)] or candidates
-        node = min(connected, key=lambda node: node.id not in volume.partly_restored_on)
+        node = min(
+            connected,
+            key=lambda node: (
+                node.id not in volume.partly_restored_on,
+                bool(volume.old_copy_on(node.id)),
+            ),
+        )
         if request.action is VolumeAction.BACKUP and (
             reason := restores.incomplete_reason(volume, node.id)
         ):
@@ -361,7 +367,8 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
     target_id: NodeId | None = find(view, Node, request.node).id if request.node else None
     if node_ids and target_id is not None and target_id in volume.partly_restored_on:
         node_ids.add(target_id)
-    if volume.lost and target_id is not None and request.action is not VolumeAction.RESTORE:
+    may_have_files = volume.lost or (target_id and volume.old_copy_on(target_id))
+    if may_have_files and target_id is not None and request.action is not VolumeAction.RESTORE:
         # A machine that has rejoined may still have the files.
         node_ids.add(target_id)
     candidates = sorted(

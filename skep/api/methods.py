@@ -41,7 +41,7 @@ from skep.domain.messages import (
     session,
     tables,
 )
-from skep.domain.rows import nodes, objects, pool, stacks, users
+from skep.domain.rows import moves, nodes, objects, pool, stacks, users
 
 
 class Streamed(enum.Flag):
@@ -122,6 +122,11 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ListVolumes": Method(files.ListVolumesRequest, files.ListVolumesResponse),
         "CreateVolume": Method(files.CreateVolumeRequest, files.VolumeView),
         "RemoveVolume": Method(control.RemoveRequest, control.RemoveResponse),
+        "MoveVolumes": Method(moves.MoveVolumesRequest, moves.VolumeMovesResponse),
+        "ListVolumeMoves": Method(moves.ListVolumeMovesRequest, moves.VolumeMovesResponse),
+        "CancelVolumeMove": Method(control.RemoveRequest, moves.VolumeMovesResponse),
+        "RemoveOldCopy": Method(moves.RemoveOldCopyRequest, control.RemoveResponse),
+        "PlanDrain": Method(moves.PlanDrainRequest, moves.PlanDrainResponse),
         "RenewVolume": Method(files.RenewVolumeRequest, files.VolumeView),
         "EnableStorage": Method(pool.EnableStorageRequest, pool.StorageView),
         "GetStorage": Method(pool.GetStorageRequest, pool.StorageView),

@@ -19,6 +19,7 @@ from skep.client.images import Images
 from skep.client.jobs import Jobs
 from skep.client.managers import Managers
 from skep.client.membership import Membership
+from skep.client.moves import Moves
 from skep.client.objects import Networks, Nodes, Services, Tasks
 from skep.client.runs import Runs
 from skep.client.stacks import Stacks
@@ -130,6 +131,7 @@ class Cluster:
         self.secrets = Secrets(caller)
         self.registries = Registries(caller)
         self.volumes = Volumes(caller)
+        self.moves = Moves(caller)
         self.images = Images(caller)
         self.history = History(caller)
         self.users = Users(caller)

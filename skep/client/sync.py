@@ -36,6 +36,7 @@ from skep.client import (
     jobs,
     managers,
     membership,
+    moves,
     objects,
     runs,
     stacks,
@@ -341,6 +342,18 @@ class Registries(Blocking[files.Registries]):
     logout = blocking(files.Registries.logout)
 
 
+class Moves(Blocking[moves.Moves]):
+    """Operations that move volumes between nodes."""
+
+    start = blocking(moves.Moves.start)
+    drain = blocking(moves.Moves.drain)
+    plan_drain = blocking(moves.Moves.plan_drain)
+    list = blocking(moves.Moves.list)
+    wait = blocking(moves.Moves.wait)
+    cancel = blocking(moves.Moves.cancel)
+    remove_old_copy = blocking(moves.Moves.remove_old_copy)
+
+
 class Volumes(Blocking[files.Volumes]):
     """Operations on named volumes and their files."""
 
@@ -460,6 +473,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.configs = Configs(inner.configs, loop)
         self.secrets = Secrets(inner.secrets, loop)
         self.registries = Registries(inner.registries, loop)
+        self.moves = Moves(inner.moves, loop)
         self.volumes = Volumes(inner.volumes, loop)
         self.images = Images(inner.images, loop)
         self.history = History(inner.history, loop)

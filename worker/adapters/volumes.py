@@ -38,6 +38,8 @@ from skep.worker.storage.core.driver import MountSource, VolumeSpec
 from skep.worker.storage.core.entering import enter_command, path_below
 
 if TYPE_CHECKING:
+    from skep.rpc.peers import PeerStreams
+    from skep.worker.adapters.transfers import VolumeTransfers
     from skep.worker.engine.docker.adapters.engine import DockerEngine
 
 log = logging.getLogger(__name__)
@@ -147,18 +149,27 @@ class VolumeOperations:
     """
 
     def __init__(
-        self, env: Env, storage: Storage, docker: DockerEngine | None, launcher: str
+        self,
+        env: Env,
+        storage: Storage,
+        docker: DockerEngine | None,
+        launcher: str,
+        peers: PeerStreams | None = None,
     ) -> None:
         self._env = env
         self._storage = storage
         self._docker = docker
         self._launcher = launcher
         self._work = BackgroundWork(env, "volumes", 1)
+        self._peers = peers
+        self._transfers: VolumeTransfers | None = None
 
     async def start(self, job: VolumeJob) -> Execution:
         """Start an operation; see `skep.worker.requests.exec.WorkOnVolume`."""
         if reason := volume_name_problem(job.name):
             raise Rejected(reason)
+        if job.transfer is not None:
+            return self._load_transfers().start(job, job.transfer)
         volume = VolumeSpec(name=job.name, options=job.driver_options)
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
         if job.action is VolumeAction.DELETE:
@@ -191,6 +202,16 @@ class VolumeOperations:
         program = Program(argv=(*args, script, _SCRIPTS[job.action], *names))
         startup = start_volume_process(self._env, self._work, self._launcher, job, program)
         return await self._work.start_execution(f"volumes/{job.name}", startup)
+
+    def _load_transfers(self) -> VolumeTransfers:
+        from skep.worker.adapters.transfers import VolumeTransfers
+
+        if self._peers is None:
+            raise Rejected("this node does not support volume moves")
+        if self._transfers is None:
+            parts = self._env, self._storage, self._docker, self._launcher, self._peers
+            self._transfers = VolumeTransfers(*parts)
+        return self._transfers
 
     async def remove(self, removed: RemovedVolume) -> None:
         """Delete a volume's node-local data. Raises Retryable if that is not currently possible."""

@@ -385,7 +385,7 @@ def read_snapshot(
 
     `new_id` generates the IDs of new tasks.
     """
-    tasks = tuple(view.tasks_of_service(service.id))
+    tasks = tuple([t for t in view.tasks_of_service(service.id) if t.trial_node_id is None])
     requirements = RequirementsReader(view)
 
     @functools.cache

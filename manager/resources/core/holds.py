@@ -149,7 +149,7 @@ def running_tasks(view: View, operation_id: str, *, include_lost: bool = False) 
         for service in view.all(Service)
         if (hold := _find_hold(service, operation_id)) is not None
         for task in view.tasks_of_service(service.id)
-        if hold.covers(task.slot) and _is_restartable(view, task)
+        if hold.covers(task.slot) and not task.trial_node_id and _is_restartable(view, task)
     }
     for volume, lock in _list_locks(view, operation_id):
         users = find_users(view, volume) if lock.is_held else ()
@@ -215,7 +215,7 @@ def find_users(view: View, volume: Volume, node_id: NodeId | None = None) -> lis
         names = [use.name for use in requirements.volumes] if requirements else []
         return volume.name in (*names, *(name for _, name in task.volumes))
 
-    tasks = (task for task in view.all(Task) if not task.is_terminal)
+    tasks = (task for task in view.all(Task) if not (task.is_terminal or task.trial_node_id))
     return [task for task in tasks if (node_id is None or is_on_node(task)) and is_user(task)]
 
 

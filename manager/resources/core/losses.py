@@ -72,6 +72,7 @@ def lose_volumes(tx: Transaction, node: Node) -> None:
             former_locations=tuple(
                 former for former in volume.former_locations if former.node_id != node.id
             ),
+            old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != node.id),
             lost=(*volume.lost, *lost.get(volume.id, ())),
             partly_restored_on=without_node(volume, node.id),
         )
@@ -103,7 +104,7 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
         )
         # An operator must restore or accept the files anyway, and the old nodes cannot finish a
         # restore.
-        new.tables.put(replace(restored, partly_restored_on=(), lock=None))
+        new.tables.put(replace(restored, partly_restored_on=(), lock=None, old_copies=()))
     return new
 
 
@@ -126,6 +127,8 @@ def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
         )
         remaining = tuple(place for place in volume.lost if place.node_name != name)
         volume = replace(volume, locations=(*volume.locations, *restored), lost=remaining)
+        copies = tuple(copy for copy in volume.old_copies if copy.node_id != node.id)
+        volume = replace(volume, old_copies=copies)
     tx.update(volume)
     return volume
 
@@ -206,6 +209,8 @@ def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:
     tasks = () if service is None else view.tasks_of_service(service.id)
     slot_tasks = [task for task in tasks if task.slot == place.slot]
     if not slot_tasks or min(task.created_at_ns for task in slot_tasks) > volume.created_at_ns:
+        return True
+    if volume.is_moved:
         return True
     # These rows may have been created later than the data.
     if volume.is_bind or volume.anonymous is not None:

@@ -80,10 +80,10 @@ def _phase(view: ServiceView) -> Phase:
 
 def service_view(view: View, service: Service) -> ServiceView:
     """Compute a service's status from its tasks."""
-    all_tasks = tuple(view.tasks_of_service(service.id))
     if service.spec.mode.is_job:
-        return _job_view(view, service, all_tasks)
+        return _job_view(view, service, tuple(view.tasks_of_service(service.id)))
     snapshot = read_snapshot(view, service, now_ns=0)
+    all_tasks = snapshot.tasks
     if service.is_stopped and not service.is_removing:
         return _stopped_view(snapshot)
     count, unavailable = _count_desired(snapshot)

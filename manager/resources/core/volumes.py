@@ -15,7 +15,7 @@ from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node, RemovedVolume
-from skep.domain.rows.objects import Object, Service, Task, Volume
+from skep.domain.rows.objects import Object, OldCopy, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
@@ -167,8 +167,23 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     tx.remove(Volume, row.id)
     if row.is_bind:
         return RemoveResponse(id=row.id, name=row.name)
+    nodes = _delete_data(tx, row, (*row.locations, *row.former_locations, *row.old_copies))
+    return RemoveResponse(id=row.id, name=row.name, nodes=nodes)
+
+
+def delete_old_copy(tx: Transaction, volume: Volume, copy: OldCopy) -> None:
+    """Schedule the deletion of the files that a move has left on a node."""
+    tx.update(replace(volume, old_copies=tuple(old for old in volume.old_copies if old != copy)))
+    # Only admins move volumes, so this does not count against the owner's limit.
+    _delete_data(tx, replace(volume, owner=""), (copy,))
+
+
+def _delete_data(
+    tx: Transaction, row: Volume, places: Iterable[VolumeLocation | OldCopy]
+) -> tuple[NodeId, ...]:
+    """Schedule the deletion of a volume's data in some places, and return their nodes."""
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}
-    for place in (*row.locations, *row.former_locations):
+    for place in places:
         entry = RemovedVolume(
             id=row.id,
             name=row.name,
@@ -183,7 +198,7 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
             _check_removed(current, row.owner)
             pending = (*current.removed_volumes, *entries.values())
             tx.update(replace(current, removed_volumes=pending))
-    return RemoveResponse(id=row.id, name=row.name, nodes=tuple(removed))
+    return tuple(removed)
 
 
 def find_volume_user(view: View, volume: Volume) -> str:
@@ -308,6 +323,11 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
         raise failed_precondition(
             f"volume {row.name!r} was not lost with a node; to start over with an empty volume, "
             "delete its files from within a task"
+        )
+    if node is not None and (copy := row.old_copy_on(node.id)) and copy.is_partial:
+        raise failed_precondition(
+            f"node {node.name} has only an incomplete copy from a failed move; to salvage its "
+            f"files: skep volume backup {row.name} FILE --node {node.name}"
         )
     return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))
 

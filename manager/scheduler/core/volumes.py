@@ -68,7 +68,7 @@ class VolumeLocations:
         self._locked = {
             volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
         }
-        self._guarded = {volume.name: volume for volume in volumes if volume.lock is not None}
+        self._guarded = {row.name: row for row in volumes if row.lock or row.old_copies}
 
     def restrict(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements, restricted to the nodes that the task's storage allows.
@@ -76,6 +76,11 @@ class VolumeLocations:
         A pinned task is restricted to its node and uses that node's volumes. The requirements are
         unchanged if any node is allowed.
         """
+        if (node_id := requirements.task.trial_node_id) is not None:
+            # Without `volumes`, the placement records no locations.
+            return replace(
+                requirements, nodes=frozenset(self._loads.keys() & {node_id}), volumes=()
+            )
         requirements = self._follow_data(requirements)
         for use in requirements.volumes if self._guarded else ():
             nodes = frozenset(self._loads) if requirements.nodes is None else requirements.nodes
@@ -95,6 +100,10 @@ class VolumeLocations:
             volume = self._guarded.get(name)
             if volume and volume.lock and volume.lock.excludes(task.service_id, node_id):
                 excluded[node_id] = locked_reason(volume)
+            elif volume and volume.old_copy_on(node_id):
+                node = self._loads[node_id].node.name
+                command = f"skep volume rm {name} --old-copy {node}"
+                excluded[node_id] = f"node {node} has an outdated copy; to delete it: {command}"
         return excluded
 
     def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:

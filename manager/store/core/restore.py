@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.base import ClusterId, replace
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.images import Image
+from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     LAST_TASK_USER,
@@ -27,7 +28,7 @@ from skep.manager.store.core.tables import KINDS, View
 # the new cluster has its own CA and users.
 _NOT_RESTORED = (
     *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, User),
-    *(StoragePool, Image),
+    *(StoragePool, Image, VolumeMove),
 )
 
 # More UIDs than a cluster assigns to stacks between a backup and its restore.

@@ -14,6 +14,7 @@ from skep.domain.base import NodeId, ServiceId
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
 from skep.domain.rows.images import Image
+from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     Cluster,
@@ -64,6 +65,7 @@ TABLES: Mapping[str, type[Object]] = {
     "backup_destination": BackupDestination,
     "backup_series": BackupSeries,
     "backup": Backup,
+    "volume_move": VolumeMove,
 }
 """All tables by their on-disk name, in snapshot order."""
 

@@ -11,7 +11,7 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.client import Cluster
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.files import VolumeView
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
@@ -38,6 +38,7 @@ async def describe_volume_data(cluster: Cluster, views: Sequence[VolumeView]) ->
     descriptions = []
     for volume in (view.volume for view in views):
         node_ids = {location.node_id for location in (*volume.locations, *volume.former_locations)}
+        node_ids |= {copy.node_id for copy in volume.old_copies}
         nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
         if nodes and not volume.is_bind:
             descriptions.append(f"{volume.name} on {', '.join(nodes)}")
@@ -64,6 +65,17 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
         )
     elif volume.driver not in ("", LOCAL, SHARED):
         output.note(f"{volume.name}: its files remain in the storage of driver '{volume.driver}'")
+    print(removed.name, flush=True)
+
+
+async def remove_old_copy(
+    cluster: Cluster, volume: Volume, node: str, timeout_s: float | None
+) -> None:
+    """Delete the files that a move has left on a node. For `timeout_s`, see `remove_volume`."""
+    removed = await cluster.moves.remove_old_copy(volume.id, node)
+    if timeout_s is not None:
+        copy = replace(volume, name=f"{volume.name} (old copy)")
+        await _wait_until_deleted(cluster, copy, removed.nodes, timeout_s)
     print(removed.name, flush=True)
 
 

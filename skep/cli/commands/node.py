@@ -87,10 +87,7 @@ def update(options: NodeUpdateOptions) -> None:
 
     labels = dict(named_values("--label-add", options.label_add, expected="KEY=VALUE"))
     is_drain = options.availability == Availability.DRAIN.value
-    if options.job_deadline_s is not None and not is_drain:
-        raise Failure("--job-deadline requires --availability drain", Exit.USAGE)
-    if options.ignore_budget and not is_drain:
-        raise Failure("--force requires --availability drain", Exit.USAGE)
+    _check_drain_flags(options, is_drain)
     if not labels and not options.label_rm and options.availability is None:
         raise Failure(
             "nothing to update; use --availability, --label-add or --label-rm", Exit.USAGE
@@ -99,8 +96,11 @@ def update(options: NodeUpdateOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         # Validate first, so that a misspelled name or a missing label leaves all nodes unchanged.
-        for node in [await cluster.nodes.get(ref) for ref in options.refs]:
+        nodes = [await cluster.nodes.get(ref) for ref in options.refs]
+        for node in nodes:
             _check_labels(node, options.label_rm)
+        if is_drain:
+            await _prepare_drain(cluster, nodes, options)
         changed = []
         for ref in options.refs:
             node = await cluster.nodes.update(
@@ -114,10 +114,6 @@ def update(options: NodeUpdateOptions) -> None:
                 await cluster.budgets.override(OverrideScope.NODE, node.id)
             changed.append(node)
             print(node.name, flush=True)
-        if is_drain:
-            from skep.cli.cluster import storage_notes
-
-            await storage_notes.print_drain(cluster, changed)
         if options.wait:
             await _wait_until_drained(cluster, changed, options.wait_s)
         elif is_drain:
@@ -125,6 +121,31 @@ def update(options: NodeUpdateOptions) -> None:
             await _report_budgets(cluster, () if options.ignore_budget else changed)
 
     session.run(options, script)
+
+
+def _check_drain_flags(options: NodeUpdateOptions, is_drain: bool) -> None:
+    if options.job_deadline_s is not None and not is_drain:
+        raise Failure("--job-deadline requires --availability drain", Exit.USAGE)
+    if options.ignore_budget and not is_drain:
+        raise Failure("--force requires --availability drain", Exit.USAGE)
+    if options.move_volumes and not is_drain:
+        raise Failure("--move-volumes requires --availability drain", Exit.USAGE)
+    if options.overwrite and not options.move_volumes:
+        raise Failure("--overwrite requires --move-volumes", Exit.USAGE)
+
+
+async def _prepare_drain(
+    cluster: Cluster, nodes: Sequence[Node], options: NodeUpdateOptions
+) -> None:
+    from skep.cli.cluster import moves
+
+    prompt = not (options.yes or options.ignore_budget)
+    await moves.confirm_drain(cluster, nodes, prompt=prompt, move_volumes=options.move_volumes)
+    if options.move_volumes:
+        started = await cluster.moves.drain(
+            options.refs, overwrite=options.overwrite, ignore_budget=options.ignore_budget
+        )
+        await moves.follow_moves(cluster, started)
 
 
 def _check_wait(options: NodeUpdateOptions) -> None:

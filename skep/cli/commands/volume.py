@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from typing import Any, BinaryIO
 
 from skep import client
@@ -99,10 +99,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         return "global" if view.volume.driver == SHARED else "local"
 
     def state(view: VolumeView) -> str:
-        if view.volume.restore_id:
-            return "being restored"
-        nodes = ", ".join(names.get(node, node) for node in view.volume.partly_restored_on)
-        return f"partly restored on {nodes}" if nodes else ""
+        return _describe_state(view.volume, names)
 
     fields: Fields[VolumeView] = (
         Field("name", "NAME", lambda view: view.volume.name),
@@ -121,6 +118,17 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         )
         fields = (*fields[:-1], size, fields[-1])
     show(matching, fields, options, key="name")
+
+
+def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
+    if volume.restore_id or volume.lock:
+        return f"being {volume.lock.activity if volume.lock else 'restored'}"
+    nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
+    states = [f"partly restored on {nodes}"] if nodes else []
+    for copy in volume.old_copies:
+        kind = "incomplete" if copy.is_partial else "old"
+        states.append(f"{kind} copy on {names.get(copy.node_id, copy.node_id)}")
+    return ", ".join(states)
 
 
 def _text(locations: list[dict[str, Any]]) -> str:
@@ -156,12 +164,17 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
     """Remove volumes and their data."""
     for ref in options.refs:
         view = await cluster.volumes.get(ref)
+        timeout_s = None if options.detach else options.timeout
+        if options.old_copy is not None:
+            if not options.force:
+                deletion.confirm(f"Delete the old copy of {ref} on {options.old_copy}?")
+            await deletion.remove_old_copy(cluster, view.volume, options.old_copy, timeout_s)
+            continue
         # Managers refuse to remove a named volume that a service uses, even if the service is
         # scaled to zero.
         if not options.force and (not view.services or view.volume.anonymous is not None):
             for description in await deletion.describe_volume_data(cluster, [view]):
                 deletion.confirm(f"Delete all data in volume {description}?")
-        timeout_s = None if options.detach else options.timeout
         await deletion.remove_volume(cluster, view.volume, timeout_s)
 
 
@@ -206,6 +219,13 @@ def restore(options: VolumeRestoreOptions) -> None:
             raise Failure(
                 f"--existing requires --node, to identify the node that has {volume.name}",
                 Exit.USAGE,
+            )
+        may_conflict = options.empty and options.node and volume.old_copies
+        if may_conflict and volume.old_copy_on((await cluster.nodes.get(options.node or "")).id):
+            raise Failure(
+                f"node {options.node} has an old copy of {volume.name}; use it with --existing, "
+                f"or delete it: skep volume rm {volume.name} --old-copy {options.node}",
+                Exit.REFUSED,
             )
         if options.existing and volume.lost and not volume.is_bind:
             # This fails if the node has no files for the volume.

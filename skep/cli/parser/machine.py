@@ -257,6 +257,9 @@ class NodeUpdateOptions(ClusterOptions):
     label_rm: list[str]
     job_deadline_s: float | None
     ignore_budget: bool
+    move_volumes: bool
+    overwrite: bool
+    yes: bool
     wait: bool
     wait_s: float | None
 
@@ -313,6 +316,9 @@ def node(node: Subparsers) -> None:
     )
     update.value("--job-deadline", "DURATION", text, dest="job_deadline_s", type=seconds)
     budget_override(update)
+    update.switch("--move-volumes", "before draining, move local volumes to other nodes")
+    update.switch("--overwrite", "with --move-volumes, replace old copies on the other nodes")
+    update.switch("-y --yes", "do not prompt if services cannot run on other nodes")
     update.switch("--wait", "when draining, wait until no tasks remain on the nodes")
     text = f"timeout for --wait (default: {DRAIN_TIMEOUT_S:g}s, plus the deadline of running jobs)"
     update.value("--timeout", "DURATION", text, dest="wait_s", type=seconds)

@@ -13,6 +13,7 @@ from skep.cli.options import (
 from skep.cli.parser.options import (
     ANY_BUT_LABELS,
     Subparsers,
+    budget_override,
     command,
     details,
     docker_details,
@@ -211,6 +212,23 @@ class VolumeRemoveOptions(ClusterOptions, TimedWaitOptions):
 
     refs: list[str]
     force: bool
+    old_copy: str | None
+
+
+class VolumeMoveOptions(ClusterOptions):
+    """Options for `skep volume move`."""
+
+    name: str
+    node: str
+    source: str
+    overwrite: bool
+    ignore_budget: bool
+    detach: bool
+    cancel: bool
+
+
+class VolumeMovesOptions(ClusterOptions, ListOptions, StaleOptions):
+    """Options for `skep volume moves`."""
 
 
 class VolumeBackupOptions(ClusterOptions):
@@ -264,6 +282,27 @@ def volume(volume: Subparsers) -> None:
     rm = command(volume, "rm", "volume.rm", VolumeRemoveOptions, text, target, waiting)
     rm.refs("VOLUME")
     rm.switch("-f --force -y --yes", "do not prompt before deleting data")
+    rm.value("--old-copy", "NODE", "delete only the files that a move left on NODE")
+    _add_moves(volume)
+    _add_archives(volume)
+
+
+def _add_moves(volume: Subparsers) -> None:
+    text = "move a volume and its services to another node"
+    move = command(volume, "move", "moves.move", VolumeMoveOptions, text, target)
+    move.argument("name", "VOLUME")
+    move.argument("node", "NODE", "target node", nargs="?", default="")
+    text = "node to move from, if the volume exists on several nodes"
+    move.value("--from", "NODE", text, dest="source", default="")
+    move.switch("--overwrite", "replace the volume's files on the target, such as an old copy")
+    budget_override(move, has_force=True)
+    move.switch("-d --detach", "exit immediately instead of waiting for the move")
+    move.switch("--cancel", "cancel the volume's move, and leave its services where they were")
+    text = "list active and recent volume moves"
+    command(volume, "moves", "moves.ls", VolumeMovesOptions, text, listing, target, stale)
+
+
+def _add_archives(volume: Subparsers) -> None:
     backup = command(
         volume,
         "backup",

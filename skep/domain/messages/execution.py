@@ -13,6 +13,7 @@ import msgspec
 from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId, wire_name
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
+from skep.domain.messages.peers import PeerLink
 
 EXEC_FORMAT = 2
 
@@ -107,6 +108,33 @@ class VolumeRequest(Struct, frozen=True, kw_only=True):
     """Name, ID or unique ID prefix. Defaults to any node that has the volume."""
 
 
+class TransferStep(enum.Enum):
+    """A node's part in a volume move. Each output is a decimal number of bytes.
+
+    MEASURE reports the size on the source. CHECK verifies that the target can take the files, and
+    reports the size of the files that they replace. SEND reports once the source accepts the
+    target's connection. RECEIVE copies the files to the target's disk, and reports its progress.
+    """
+
+    MEASURE = "measure"
+    CHECK = "check"
+    SEND = "send"
+    RECEIVE = "receive"
+
+
+class VolumeTransfer(Struct, frozen=True, kw_only=True):
+    """One step of a volume move."""
+
+    step: TransferStep
+    link: PeerLink | None = None
+    is_final: bool = False
+    """Whether to compare the contents of all files, and to fail if any cannot be copied."""
+    size_bytes: int = 0
+    """For CHECK, the required space."""
+    overwrite: bool = False
+    """For CHECK, whether existing files are acceptable."""
+
+
 class VolumeJob(Struct, frozen=True, kw_only=True):
     """A volume operation, as sent to the node. `driver` and its options locate the files."""
 
@@ -120,6 +148,8 @@ class VolumeJob(Struct, frozen=True, kw_only=True):
     """Whether the caller is a deployer. Deployers may not use engine volumes that grant host
     access.
     """
+    transfer: VolumeTransfer | None = None
+    """If set, the node performs this step of a move instead of `action`."""
 
 
 class TaskAction(enum.Enum):

@@ -401,6 +401,10 @@ class Task(Object, frozen=True, kw_only=True):
     """How long the worker waits before it kills the task, measured from when it became unhealthy.
     Set by the leader to stagger the kills within a service.
     """
+    trial_node_id: NodeId | None = None
+    """If set, the task is only prepared on this node, to test it as the target of a volume move. It
+    never starts, and does not count as a task of its slot.
+    """
 
     @property
     def kill_at_ns(self) -> int | None:
@@ -572,6 +576,16 @@ class VolumeWriter(Struct, frozen=True, kw_only=True):
     has_members: bool = False
 
 
+class OldCopy(Struct, frozen=True, kw_only=True):
+    """Files that a move has left on a node. Tasks never use them automatically."""
+
+    node_id: NodeId
+    engine: str
+    moved_at_ns: int
+    is_partial: bool = False
+    """Whether the node is the target of an unfinished or failed move, and not a former source."""
+
+
 class Volume(Object, frozen=True, kw_only=True):
     """A named volume, which outlives services and stacks."""
 
@@ -620,6 +634,14 @@ class Volume(Object, frozen=True, kw_only=True):
     """The last removed service that wrote to the volume, if it had a hostname or members."""
     lock: VolumeLock | None = None
     """Set while the volume is being backed up, restored from such a backup, or moved."""
+    old_copies: tuple[OldCopy, ...] = ()
+    is_moved: bool = False
+    """Whether the volume has ever moved, and so may have data where none of its tasks has run."""
+
+    def old_copy_on(self, node_id: NodeId) -> OldCopy | None:
+        """Return a node's old copy, unless an operator has assigned slots to those files."""
+        copy = next((copy for copy in self.old_copies if copy.node_id == node_id), None)
+        return None if copy and any(at.node_id == node_id for at in self.locations) else copy
 
     @property
     def is_bind(self) -> bool:

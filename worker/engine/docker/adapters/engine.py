@@ -20,6 +20,7 @@ from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
+from skep.domain.spec.storage import LOCAL
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import builtin_probe
@@ -173,6 +174,11 @@ class DockerEngine:
     async def has_volume(self, name: str) -> bool:
         """Return whether a volume exists. Raises Retryable on failure."""
         return await volumes.inspect_volume(self._api, name) is not None
+
+    async def has_volume_options(self, name: str) -> bool:
+        """Return whether a volume exists with a driver or options. Raises Retryable on failure."""
+        existing = await volumes.inspect_volume(self._api, name)
+        return existing is not None and (existing.driver != LOCAL or bool(existing.driver_options))
 
     async def is_admin_volume(self, name: str) -> bool:
         """Return whether a volume exists and is restricted to admins.

@@ -1,0 +1,1 @@
+"""Moves volumes, and the services that use them, between nodes."""

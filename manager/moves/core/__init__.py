@@ -1,0 +1,1 @@
+"""The decisions of volume moves, without I/O."""

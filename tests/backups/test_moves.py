@@ -1,0 +1,227 @@
+"""Volume moves between real agents, with rsync."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import pty
+import shutil
+import stat
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from skep.client import FailedPrecondition
+from skep.domain.rows.moves import MovePhase
+from tests.backups.conftest import MakeCluster
+from tests.compose.cluster import BUSYBOX, Cluster
+from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.moves import WITHIN_S, StatefulService
+
+# A hole of this size keeps rsync busy until the test removes it.
+ENDLESS_BYTES = 1 << 40
+# user::rwx user:1234:r-- group::r-- mask::r-- other::---
+ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 4, 1234, 4, 4, -1, 16, 4, -1, 32, 0, -1)
+NET_RAW = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0)
+
+
+def create_all_kinds(root: Path) -> None:
+    (root / "directory/empty").mkdir(parents=True)
+    for name in ("plain", "program", "split", "gone", "-odd \n*\udcff", "directory/child"):
+        (root / name).write_bytes(os.urandom(8192))
+    os.link(root / "plain", root / "directory/link")
+    os.link(root / "split", root / "split2")
+    (root / "symlink").symlink_to("/etc/shadow")
+    for name, kind in {
+        "c": stat.S_IFCHR,
+        "b": stat.S_IFBLK,
+        "p": stat.S_IFIFO,
+        "s": stat.S_IFSOCK,
+    }.items():
+        os.mknod(root / name, kind | 0o640, os.makedev(1, 3))
+    with (root / "sparse").open("wb") as file:
+        os.pwrite(file.fileno(), b"end", 20 << 20)
+    for name in ("program", "symlink"):
+        os.lchown(root / name, 1234, 5678)
+    (root / "program").chmod(0o6755)
+    os.setxattr(root / "program", "security.capability", NET_RAW)
+    os.setxattr(root / "plain", "user.note", os.urandom(100))
+    os.setxattr(root / "plain", "system.posix_acl_access", ACL)
+    os.setxattr(root / "p", "system.posix_acl_access", ACL)
+    os.setxattr(root / "directory", "system.posix_acl_default", ACL)
+    os.setxattr(root / "directory", "trusted.note", b"y")
+
+
+def describe_tree(root: Path) -> dict[str, object]:
+    tree: dict[str, object] = {}
+    for path in (root, *root.rglob("*")):
+        info = path.lstat()
+        content = hash(path.read_bytes()) if stat.S_ISREG(info.st_mode) else info.st_rdev
+        names = os.listxattr(path, follow_symlinks=False)
+        tree[str(path.relative_to(root))] = (
+            (info.st_mode, info.st_uid, info.st_gid, info.st_nlink, info.st_mtime_ns),
+            path.readlink() if path.is_symlink() else content,
+            {name: os.getxattr(path, name, follow_symlinks=False) for name in names},
+        )
+    return tree
+
+
+def wait_for_phase(cluster: LocalCluster, phase: MovePhase) -> None:
+    def has_arrived() -> bool:
+        move = cluster.sdk.moves.list()[-1]
+        assert not move.is_finished, move
+        return move.phase is phase
+
+    eventually(has_arrived, WITHIN_S, phase.value)
+
+
+def test_all_files_and_late_changes_arrive(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "kinds")
+    root = db.directory(db.source) / "files"
+    create_all_kinds(root)
+    with (root / "plain").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        with db.delay_exit():
+            move = cluster.sdk.moves.start(db.volume, db.target)
+            wait_for_phase(cluster, MovePhase.STOPPING)
+            before = os.stat(file.fileno())
+            mapped[:4] = b"late"
+            # The kernel keeps the time only while the page is dirty, which the copy's sync has ended.
+            os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
+            (root / "gone").unlink()
+            shutil.rmtree(root / "directory/empty")
+            (root / "directory/empty").symlink_to("/etc")
+            (root / "split2").unlink()
+            shutil.copy2(root / "split", root / "split2")
+            (root / "program").write_bytes(b"new")
+            os.setxattr(root / "program", "security.capability", NET_RAW)
+            assert "is being moved" in cluster.run("service", "why", db.name).stdout
+    cluster.sdk.moves.wait(move.id)
+    copy = db.directory(db.target) / "files"
+    assert describe_tree(copy) == describe_tree(root)
+    assert (copy / "sparse").stat().st_blocks < 1000
+    assert (db.node(), db.events()) == (db.target, ["start", "stop", "start"])
+
+
+def test_the_old_copy_is_kept_until_it_is_replaced_or_removed(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "back")
+    cluster.skep("volume", "move", db.volume, db.target)
+    assert f"old copy on {db.source}" in cluster.skep("volume", "ls")
+    assert "completed" in cluster.skep("volume", "moves")
+    assert "--overwrite" in cluster.run("volume", "move", db.volume, db.source).stderr
+    cluster.skep("volume", "move", db.volume, db.source, "--overwrite")
+    cluster.skep("volume", "rm", db.volume, "--old-copy", db.target, "--force")
+    assert not db.directory(db.target).exists()
+    assert (db.node(), db.events().count("stop")) == (db.source, 2)
+
+
+def test_foreign_files_and_missing_space_fail_before_the_stop(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "full")
+    target = db.directory(db.target)
+    (target / "foreign").mkdir(parents=True)
+    result = cluster.run("volume", "move", db.volume, db.target)
+    assert result.returncode
+    assert "already contains files" in result.stderr
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "small", target], check=True)
+    try:
+        assert "not enough space" in cluster.run("volume", "move", db.volume, db.target).stderr
+    finally:
+        subprocess.run(["umount", target], check=True)
+    assert (target / "foreign").exists()
+    assert (db.node(), db.events()) == (db.source, ["start"])
+
+
+def start_endless_final_pass(cluster: LocalCluster, db: StatefulService) -> str:
+    with db.delay_exit():
+        move = cluster.sdk.moves.start(db.volume, db.target)
+        wait_for_phase(cluster, MovePhase.STOPPING)
+        with (db.directory(db.source) / "endless").open("wb") as file:
+            file.truncate(ENDLESS_BYTES)
+    eventually(lambda: is_being_read(db.directory(db.source) / "endless"), WITHIN_S, "rsync")
+    return move.id
+
+
+def is_being_read(path: Path) -> bool:
+    script = 'for fd in /proc/[0-9]*/fd/?; do [ "$fd" -ef "$0" ] && exit 0; done; exit 1'
+    return subprocess.run(["sh", "-c", script, path], check=False).returncode == 0
+
+
+def test_a_canceled_move_restarts_the_service_and_cleans_up(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "cancel")
+    start_endless_final_pass(cluster, db)
+    cluster.skep("volume", "move", db.volume, "--cancel")
+    assert db.node() == db.source
+    eventually(lambda: not db.directory(db.target).exists(), WITHIN_S, "the deletion")
+    eventually(lambda: not is_being_read(db.directory(db.source) / "endless"), WITHIN_S, "exit")
+
+
+@pytest.mark.parametrize("victim", ["source", "target", "leader"])
+def test_a_kill_during_the_final_pass(make_cluster: MakeCluster, victim: str) -> None:
+    cluster = make_cluster(managers=3 if victim == "leader" else 1)
+    db = StatefulService(cluster, "killed")
+    move_id = start_endless_final_pass(cluster, db)
+    name = {"source": db.source, "target": db.target, "leader": cluster.leader()}[victim]
+    endless = (db.directory(db.source) / "endless").rename(cluster.home / "endless")
+    cluster.kill(name)
+    if victim == "leader":
+        eventually(cluster.has_leader, WITHIN_S, "a leader")
+        cluster.sdk.moves.wait(move_id)
+    else:
+        with pytest.raises(FailedPrecondition, match="was not moved"):
+            cluster.sdk.moves.wait(move_id)
+    if victim == "source":
+        cluster.start(name)
+    assert db.node() == (db.target if victim == "leader" else db.source)
+    eventually(lambda: db.events() == ["start", "stop", "start"], WITHIN_S, "one restart")
+    eventually(lambda: not is_being_read(endless), WITHIN_S, "rsync has exited")
+
+
+def test_drain_asks_on_a_terminal_and_can_move_volumes(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    db = StatefulService(cluster, "drain")
+    drain = ("node", "update", db.source, "--availability", "drain")
+    parent, child = pty.openpty()
+    os.write(parent, b"n\n")
+    command = (sys.executable, "-m", "skep.cli.main", *drain)
+    assert subprocess.call(command, stdin=child, stderr=child, env=cluster.environ)
+    assert b"Drain anyway?" in os.read(parent, 4096)
+    os.close(parent)
+    os.close(child)
+    assert cluster.sdk.nodes.get(db.source).availability.value == "active"
+    result = cluster.run(*drain)
+    assert (result.returncode, "drain.1 is down until" in result.stderr) == (0, True)
+    cluster.skep(*drain, "--move-volumes", "--wait")
+    assert db.node() == db.target
+
+
+STACK = """
+services:
+  db:
+    image: {image}
+    init: true
+    command: sh -c 'echo start | tee -a /data/log >> /anonymous/log; exec sleep 1000'
+    volumes: [data:/data, /anonymous]
+volumes:
+  data:
+"""
+
+
+def test_docker_volumes_move_together_once_the_image_is_available(machines: Cluster) -> None:
+    for machine in machines.nodes:
+        machine.execute("docker", "tag", BUSYBOX, "db:1")
+    project = machines.project("shop", {"compose.yaml": STACK.format(image="db:1")})
+    project.skep("stack", "deploy", "-c", "compose.yaml", "shop")
+    (task,) = project.rows("service", "ps", "shop_db")
+    target = next(machine for machine in machines.nodes if machine.name != task["node"])
+    target.execute("docker", "rmi", "db:1")
+    assert "was not moved" in project.run("volume", "move", "shop_data", target.name).stdout
+    assert project.skep("exec", "shop_db", "cat", "/data/log").split() == ["start"]
+    target.execute("docker", "tag", BUSYBOX, "db:1")
+    eventually(lambda: not target.execute("docker", "volume", "ls", "-q"), WITHIN_S, "cleanup")
+    project.skep("volume", "move", "shop_data", target.name)
+    assert "shop_db" in target.execute("docker", "ps")
+    logs = project.skep("exec", "shop_db", "cat", "/data/log", "/anonymous/log")
+    assert logs.split() == ["start"] * 4
+    project.skep("volume", "rm", "shop_data", "--old-copy", task["node"], "--force")
