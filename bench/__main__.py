@@ -26,7 +26,7 @@ NAMES = (
     *("cli", "cluster", "rollout", "switchover", "schedule", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth"),
     *("net", "changes", "dns", "ingress"),
-    *("containers", "images", "edits", "volumes", "dockerapi", "history", "ui"),
+    *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "ui"),
 )
 
 

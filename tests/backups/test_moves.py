@@ -82,22 +82,25 @@ def test_all_files_and_late_changes_arrive(cluster: LocalCluster) -> None:
     db = StatefulService(cluster, "kinds")
     root = db.directory(db.source) / "files"
     create_all_kinds(root)
-    with (root / "plain").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
-        with db.delay_exit():
-            move = cluster.sdk.moves.start(db.volume, db.target)
-            wait_for_phase(cluster, MovePhase.STOPPING)
-            before = os.stat(file.fileno())
-            mapped[:4] = b"late"
-            # The kernel keeps the time only while the page is dirty, which the copy's sync has ended.
-            os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
-            (root / "gone").unlink()
-            shutil.rmtree(root / "directory/empty")
-            (root / "directory/empty").symlink_to("/etc")
-            (root / "split2").unlink()
-            shutil.copy2(root / "split", root / "split2")
-            (root / "program").write_bytes(b"new")
-            os.setxattr(root / "program", "security.capability", NET_RAW)
-            assert "is being moved" in cluster.run("service", "why", db.name).stdout
+    with (
+        (root / "plain").open("r+b") as file,
+        mmap.mmap(file.fileno(), 0) as mapped,
+        db.delay_exit(),
+    ):
+        move = cluster.sdk.moves.start(db.volume, db.target)
+        wait_for_phase(cluster, MovePhase.STOPPING)
+        before = os.stat(file.fileno())
+        mapped[:4] = b"late"
+        # Writes to a dirty page keep the time, but here the target syncs the same disk.
+        os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
+        (root / "gone").unlink()
+        shutil.rmtree(root / "directory/empty")
+        (root / "directory/empty").symlink_to("/etc")
+        (root / "split2").unlink()
+        shutil.copy2(root / "split", root / "split2")
+        (root / "program").write_bytes(b"new")
+        os.setxattr(root / "program", "security.capability", NET_RAW)
+        assert "is being moved" in cluster.run("service", "why", db.name).stdout
     cluster.sdk.moves.wait(move.id)
     copy = db.directory(db.target) / "files"
     assert describe_tree(copy) == describe_tree(root)

@@ -79,6 +79,8 @@ SCENARIOS = {
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "budgets": "tests.sim.scenarios.budgets:budgets",
+    "moves": "tests.sim.scenarios.moves:moves",
+    "move-storm": "tests.sim.scenarios.moves:move_storm",
     "member-data": "tests.sim.scenarios.member_data:member_data",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",

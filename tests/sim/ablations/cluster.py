@@ -51,6 +51,7 @@ from tests.sim.ablations import (
     jobs,
     kills,
     member_data,
+    moves,
     networks,
     permissions,
     readiness,
@@ -528,6 +529,7 @@ ABLATIONS = {
     **kills.KILLS,
     **permissions.PERMISSIONS,
     **budgets.BUDGETS,
+    **moves.MOVES,
     **member_data.MEMBER_DATA,
     **stacks.STACKS,
 }

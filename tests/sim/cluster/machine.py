@@ -33,6 +33,7 @@ from skep.worker.agent.agent import Agent
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import ImageResolver
+from skep.worker.requests.exec import WorkOnVolume
 from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
@@ -107,6 +108,7 @@ class Worker:
         self.directed: Callable[[NodeDirective], None] = lambda _: None
         self.equip: Callable[[Env, Agent, NodeDescription], None] = lambda *_: None
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
+        self.work_on_volume: WorkOnVolume | None = None
         self.requests = Requests(world)
         self.connections = OpenConnections(world)
         self.kernel = Kernel(on_attach=self._attaching, is_busy=self.requests.has_in_flight)
@@ -190,7 +192,14 @@ class Worker:
         agent = Agent(
             env,
             config,
-            AgentRuntime(engines, dependencies, self.resolver, network, on_directive=on_directive),
+            AgentRuntime(
+                engines,
+                dependencies,
+                self.resolver,
+                network,
+                on_directive=on_directive,
+                volumes=self.work_on_volume,
+            ),
             first_of(died),
             on_step=lambda core: core.check_invariants(),
         )

@@ -1,0 +1,192 @@
+"""Traces of volume moves. The work of the nodes always succeeds."""
+
+from __future__ import annotations
+
+import itertools
+from functools import partial
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
+from skep.domain.rows.moves import MovePhase, MoveVolumesRequest, VolumeMove
+from skep.domain.rows.nodes import Availability, Node
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import Placement, ServiceMode
+from skep.errors import CallError
+from skep.manager.control.core.lifecycle import stop_stack
+from skep.manager.moves.core import steps
+from skep.manager.moves.core.api import move_volumes
+from skep.manager.resources.core.drains import list_drain_warnings
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.volumes import renew_volume
+from skep.manager.store.core.transaction import Transaction
+from tests.trace.support.events import stage
+from tests.trace.support.members import members, node_of, serving
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import DATA, db, deploy, run
+from tests.trace.test_stack_lifecycle import request
+from tests.trace.test_stack_order import ONCE, service
+from tests.trace.test_storage_handover import BIND
+
+__all__ = ["stage"]
+
+IDS = map("move{}".format, itertools.count())
+WAL = replace(DATA, source="wal", target="/wal")
+ON_W1 = Placement(constraints=("node.id==w1",))
+
+
+def start(stage: Stage, ref: str = "data", target: str = "w2", **options: Any) -> None:
+    def write(tx: Transaction) -> None:
+        for node in tuple(tx.all(Node)):
+            attributes = (*node.description.attributes, (PEER_PORT_ATTRIBUTE, "7400"))
+            description = replace(node.description, attributes=attributes, address="10.0.0.1")
+            tx.update(replace(node, description=description))
+        request = MoveVolumesRequest(request_id="r", ref=ref, target=target, **options)
+        move_volumes(tx, request, IDS.__next__)
+
+    stage.store.commit(write)
+
+
+def run_until(stage: Stage, phase: MovePhase = MovePhase.COMPLETED) -> VolumeMove:
+    """Advance all moves until the latest one is in a phase."""
+    for _ in range(50):
+        for move in [row for row in stage.store.tables.all(VolumeMove) if not row.is_finished]:
+            if move.phase in (MovePhase.CHECKING, MovePhase.COPYING, MovePhase.SYNCING):
+                stage.store.commit(partial(steps.finish_work, move=move, new_id=IDS.__next__))
+            else:
+                stage.store.commit(partial(steps.advance, move=move))
+        stage.advance(0.5)
+        *_, move = stage.store.tables.all(VolumeMove)
+        if move.phase is phase:
+            return move
+        stage.run()
+    raise AssertionError(move)
+
+
+def nodes(stage: Stage, *names: str) -> set[str | None]:
+    run(stage, 6)
+    return {task.node_id for task in serving(stage, *names).values()}
+
+
+def test_volumes_and_services_that_belong_together_move_together(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(DATA, WAL)), db(1, "archiver", mounts=(WAL,)))
+    start(stage)
+    assert run_until(stage).names == ("data", "wal")
+    assert nodes(stage, "db") == nodes(stage, "archiver") == {"w2"}
+
+
+def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
+    deploy(stage, db(1))
+    deploy(stage, db(2))
+    start(stage)
+    run_until(stage)
+    stage.roll_back("db")
+    assert nodes(stage) == {"w2"}
+    deploy(stage, db(1, replicas=4))
+    assert "w1" not in nodes(stage)
+    stage.remove_stack()
+    run(stage)
+    deploy(stage, db(1))
+    assert nodes(stage) == {"w2"}
+    stage.kill_node("w2")
+    stage.remove_node("w2")
+    assert not nodes(stage)
+    request = RenewVolumeRequest(request_id="r", ref="data", node="w1")
+    stage.store.commit(lambda tx: renew_volume(tx, request))
+    assert nodes(stage) == {"w1"}
+
+
+def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
+    deploy(stage, db(1))
+    start(stage)
+    run_until(stage, MovePhase.COPYING)
+    deploy(stage, db(1, replicas=4))
+    assert "w2" not in nodes(stage)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"placement": ON_W1}, "constraints"),
+        ({"mounts": (DATA, BIND)}, "/srv/pg is a bind mount"),
+        ({"mounts": (replace(DATA, is_movable=True),)}, "x-movable"),
+        ({"mode": ServiceMode.GLOBAL}, "on each node"),
+        ({"replicas": 2}, "db.2 has separate data"),
+    ],
+)
+def test_impossible_moves_are_rejected(stage: Stage, changes: dict[str, Any], message: str) -> None:
+    deploy(stage, db(1, **changes))
+    with pytest.raises(CallError, match=message):
+        start(stage, source="w1")
+
+
+@pytest.mark.parametrize("phase", [MovePhase.PREPARING, MovePhase.STARTING])
+def test_a_rejected_task_leaves_the_service_where_it_was(stage: Stage, phase: MovePhase) -> None:
+    deploy(stage, db(1, restart=ONCE))
+    start(stage)
+    run_until(stage, phase)
+    (task,) = (task for task in stage.tasks("db") if task.node_id == "w2")
+    stage.report(task, TaskState.REJECTED, "no such image")
+    move = run_until(stage, MovePhase.FAILED)
+    assert ("no such image" in move.message, move.is_committed) == (True, False)
+    assert nodes(stage) == {"w1"}
+    assert [removed.name for removed in stage.node("w2").removed_volumes] == ["data"]
+
+
+def test_a_task_that_may_have_started_makes_the_move_final(stage: Stage) -> None:
+    deploy(stage, db(1))
+    start(stage)
+    run_until(stage, MovePhase.STARTING)
+    stage.mark_down("w2")
+    assert run_until(stage, MovePhase.FAILED).is_committed
+    assert "w1" not in nodes(stage)
+
+
+def test_a_volume_that_is_added_during_the_copy_fails_the_move(stage: Stage) -> None:
+    deploy(stage, db(1))
+    start(stage)
+    run_until(stage, MovePhase.COPYING)
+    deploy(stage, db(1, mounts=(DATA, WAL)))
+    assert "have changed" in run_until(stage, MovePhase.FAILED).message
+    assert nodes(stage) == {"w1"}
+
+
+def test_a_drain_moves_a_member_to_a_free_node_and_keeps_its_address(stage: Stage) -> None:
+    stage.register("w3")
+    stage.create(members())
+    stage.run()
+    source, before = node_of(stage, "db.1"), serving(stage)
+    with pytest.raises(CallError, match="Nothing was moved"):
+        start(stage, "", "", drain_nodes=(source,))
+    stage.register("w4")
+    start(stage, "", "", drain_nodes=(source,))
+    assert stage.node(source).availability is Availability.ACTIVE
+    run_until(stage)
+    after = serving(stage)
+    assert (after["db.1"].node_id, after["db.1"].address) == ("w4", before["db.1"].address)
+    assert after["db.2"].id == before["db.2"].id
+    assert stage.node(source).availability is Availability.DRAIN
+
+
+def test_a_volume_that_moved_while_stopped_is_lost_with_its_new_node(stage: Stage) -> None:
+    deploy(stage, db(1))
+    request(stage, stop_stack)
+    run(stage, 4)
+    start(stage)
+    run_until(stage)
+    assert not nodes(stage)
+    stage.kill_node("w2")
+    stage.remove_node("w2")
+    assert find(stage.store.tables, Volume, "data").lost
+
+
+def test_a_drain_warns_about_data_and_constraints(stage: Stage) -> None:
+    stage.create(db(1))
+    stage.run()
+    deploy(stage, service("fixed", placement=ON_W1), service("web", replicas=4))
+    warnings = list_drain_warnings(stage.store.tables, [stage.node("w1")])
+    assert [warning.split()[0] for warning in warnings] == ["db.1", "fixed.1"]
