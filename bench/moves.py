@@ -84,7 +84,7 @@ def measure(effort: Effort) -> Iterator[Row]:
 
 def main() -> None:
     """Run the benchmark."""
-    run(__doc__, measure)
+    run("moves", __doc__, measure)
 
 
 if __name__ == "__main__":

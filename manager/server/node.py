@@ -47,6 +47,7 @@ from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
+from skep.manager.server.mover import mover_child
 from skep.manager.server.tables import TableHandler
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.retention import TimeSeriesStorage
@@ -115,6 +116,7 @@ class ManagerNode:
         self._execs = ExecProxy(env, self.store, self.leader, config.cluster_id, self._audit.record)
         self._volumes = VolumeOperations(env, self.store, self._execs, self._audit.record)
         self.components.delete_volume_files = self._volumes.delete
+        self.components.optional_children.append(partial(mover_child, self._execs))
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes

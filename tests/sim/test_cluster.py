@@ -203,6 +203,11 @@ def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("moves", 0), ids=_name)
+def test_a_move_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("everywhere", 3), ids=_name)
 def test_global_service_follows_node_changes(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

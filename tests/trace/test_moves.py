@@ -36,10 +36,10 @@ __all__ = ["stage"]
 
 IDS = map("move{}".format, itertools.count())
 WAL = replace(DATA, source="wal", target="/wal")
-ON_W1 = Placement(constraints=("node.id==w1",))
+ON_N1 = Placement(constraints=("node.id==n1",))
 
 
-def start(stage: Stage, ref: str = "data", target: str = "w2", **options: Any) -> None:
+def start(stage: Stage, ref: str = "data", target: str = "n2", **options: Any) -> None:
     def write(tx: Transaction) -> None:
         for node in tuple(tx.all(Node)):
             attributes = (*node.description.attributes, (PEER_PORT_ATTRIBUTE, "7400"))
@@ -76,7 +76,7 @@ def test_volumes_and_services_that_belong_together_move_together(stage: Stage) -
     deploy(stage, db(1, mounts=(DATA, WAL)), db(1, "archiver", mounts=(WAL,)))
     start(stage)
     assert run_until(stage).names == ("data", "wal")
-    assert nodes(stage, "db") == nodes(stage, "archiver") == {"w2"}
+    assert nodes(stage, "db") == nodes(stage, "archiver") == {"n2"}
 
 
 def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
@@ -85,19 +85,19 @@ def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
     start(stage)
     run_until(stage)
     stage.roll_back("db")
-    assert nodes(stage) == {"w2"}
+    assert nodes(stage) == {"n2"}
     deploy(stage, db(1, replicas=4))
-    assert "w1" not in nodes(stage)
+    assert "n1" not in nodes(stage)
     stage.remove_stack()
     run(stage)
     deploy(stage, db(1))
-    assert nodes(stage) == {"w2"}
-    stage.kill_node("w2")
-    stage.remove_node("w2")
+    assert nodes(stage) == {"n2"}
+    stage.kill_node("n2")
+    stage.remove_node("n2")
     assert not nodes(stage)
-    request = RenewVolumeRequest(request_id="r", ref="data", node="w1")
+    request = RenewVolumeRequest(request_id="r", ref="data", node="n1")
     stage.store.commit(lambda tx: renew_volume(tx, request))
-    assert nodes(stage) == {"w1"}
+    assert nodes(stage) == {"n1"}
 
 
 def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
@@ -105,13 +105,13 @@ def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
     start(stage)
     run_until(stage, MovePhase.COPYING)
     deploy(stage, db(1, replicas=4))
-    assert "w2" not in nodes(stage)
+    assert "n2" not in nodes(stage)
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"placement": ON_W1}, "constraints"),
+        ({"placement": ON_N1}, "constraints"),
         ({"mounts": (DATA, BIND)}, "/srv/pg is a bind mount"),
         ({"mounts": (replace(DATA, is_movable=True),)}, "x-movable"),
         ({"mode": ServiceMode.GLOBAL}, "on each node"),
@@ -121,7 +121,7 @@ def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
 def test_impossible_moves_are_rejected(stage: Stage, changes: dict[str, Any], message: str) -> None:
     deploy(stage, db(1, **changes))
     with pytest.raises(CallError, match=message):
-        start(stage, source="w1")
+        start(stage, source="n1")
 
 
 @pytest.mark.parametrize("phase", [MovePhase.PREPARING, MovePhase.STARTING])
@@ -129,21 +129,21 @@ def test_a_rejected_task_leaves_the_service_where_it_was(stage: Stage, phase: Mo
     deploy(stage, db(1, restart=ONCE))
     start(stage)
     run_until(stage, phase)
-    (task,) = (task for task in stage.tasks("db") if task.node_id == "w2")
+    (task,) = (task for task in stage.tasks("db") if task.node_id == "n2")
     stage.report(task, TaskState.REJECTED, "no such image")
     move = run_until(stage, MovePhase.FAILED)
     assert ("no such image" in move.message, move.is_committed) == (True, False)
-    assert nodes(stage) == {"w1"}
-    assert [removed.name for removed in stage.node("w2").removed_volumes] == ["data"]
+    assert nodes(stage) == {"n1"}
+    assert [removed.name for removed in stage.node("n2").removed_volumes] == ["data"]
 
 
 def test_a_task_that_may_have_started_makes_the_move_final(stage: Stage) -> None:
     deploy(stage, db(1))
     start(stage)
     run_until(stage, MovePhase.STARTING)
-    stage.mark_down("w2")
+    stage.mark_down("n2")
     assert run_until(stage, MovePhase.FAILED).is_committed
-    assert "w1" not in nodes(stage)
+    assert "n1" not in nodes(stage)
 
 
 def test_a_volume_that_is_added_during_the_copy_fails_the_move(stage: Stage) -> None:
@@ -152,22 +152,21 @@ def test_a_volume_that_is_added_during_the_copy_fails_the_move(stage: Stage) -> 
     run_until(stage, MovePhase.COPYING)
     deploy(stage, db(1, mounts=(DATA, WAL)))
     assert "have changed" in run_until(stage, MovePhase.FAILED).message
-    assert nodes(stage) == {"w1"}
+    assert nodes(stage) == {"n1"}
 
 
 def test_a_drain_moves_a_member_to_a_free_node_and_keeps_its_address(stage: Stage) -> None:
-    stage.register("w3")
     stage.create(members())
     stage.run()
     source, before = node_of(stage, "db.1"), serving(stage)
     with pytest.raises(CallError, match="Nothing was moved"):
         start(stage, "", "", drain_nodes=(source,))
-    stage.register("w4")
+    stage.register("n4")
     start(stage, "", "", drain_nodes=(source,))
     assert stage.node(source).availability is Availability.ACTIVE
     run_until(stage)
     after = serving(stage)
-    assert (after["db.1"].node_id, after["db.1"].address) == ("w4", before["db.1"].address)
+    assert (after["db.1"].node_id, after["db.1"].address) == ("n4", before["db.1"].address)
     assert after["db.2"].id == before["db.2"].id
     assert stage.node(source).availability is Availability.DRAIN
 
@@ -179,14 +178,14 @@ def test_a_volume_that_moved_while_stopped_is_lost_with_its_new_node(stage: Stag
     start(stage)
     run_until(stage)
     assert not nodes(stage)
-    stage.kill_node("w2")
-    stage.remove_node("w2")
+    stage.kill_node("n2")
+    stage.remove_node("n2")
     assert find(stage.store.tables, Volume, "data").lost
 
 
 def test_a_drain_warns_about_data_and_constraints(stage: Stage) -> None:
     stage.create(db(1))
     stage.run()
-    deploy(stage, service("fixed", placement=ON_W1), service("web", replicas=4))
-    warnings = list_drain_warnings(stage.store.tables, [stage.node("w1")])
+    deploy(stage, service("fixed", placement=ON_N1), service("web", replicas=4))
+    warnings = list_drain_warnings(stage.store.tables, [stage.node("n1")])
     assert [warning.split()[0] for warning in warnings] == ["db.1", "fixed.1"]

@@ -72,6 +72,14 @@ code=$?
 sync -f . || exit 2
 exit $code
 """
+# rsync does not notice a closed connection while it computes a checksum. The loop therefore kills
+# the script once the agent no longer reads its stderr.
+_PROLOGUE = """
+(trap '' PIPE; while sleep 1 && echo >&2; do :; done; kill -9 0) >/dev/null &
+set -e
+export PATH
+cd -- "$1"
+"""
 _READ_ONLY_SCRIPT = CONFINE_SCRIPT.replace(
     "exec chroot", "mount -o remount,bind,ro,nodev,nosuid /mnt/mnt\nexec chroot"
 )
@@ -243,7 +251,7 @@ class VolumeTransfers:
             *unshare,
             "sh",
             "-c",
-            f'set -e\nexport PATH\ncd -- "$1"\n{confine}',
+            _PROLOGUE + confine,
             script,
             directory,
         )
