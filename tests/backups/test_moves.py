@@ -222,9 +222,9 @@ def test_docker_volumes_move_together_once_the_image_is_available(machines: Clus
     assert "was not moved" in project.run("volume", "move", "shop_data", target.name).stdout
     assert project.skep("exec", "shop_db", "cat", "/data/log").split() == ["start"]
     target.execute("docker", "tag", BUSYBOX, "db:1")
-    eventually(lambda: not target.execute("docker", "volume", "ls", "-q"), WITHIN_S, "cleanup")
+    eventually(lambda: not target.run("docker", "volume", "ls", "-q").stdout, WITHIN_S, "cleanup")
     project.skep("volume", "move", "shop_data", target.name)
-    assert "shop_db" in target.execute("docker", "ps")
+    assert b"shop_db" in target.run("docker", "ps").stdout
     logs = project.skep("exec", "shop_db", "cat", "/data/log", "/anonymous/log")
     assert logs.split() == ["start"] * 4
     project.skep("volume", "rm", "shop_data", "--old-copy", task["node"], "--force")

@@ -134,6 +134,7 @@ def test_a_selective_release_keeps_other_users_off_the_volume(stage: Stage) -> N
 
 
 def test_holds_stay_within_the_disruption_budget(stage: Stage) -> None:
+    stage.register("n3")
     stage.create(members(replicas=3, disruption_budget=DisruptionBudget(max_unavailable=1)))
     run_for(stage, 2)
     hold(stage, "db-1")

@@ -18,6 +18,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
 from skep.manager.control.core.lifecycle import stop_stack
+from skep.manager.control.core.nodes import delete_node
 from skep.manager.moves.core import steps
 from skep.manager.moves.core.api import move_volumes
 from skep.manager.resources.core.drains import list_drain_warnings
@@ -92,8 +93,7 @@ def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
     run(stage)
     deploy(stage, db(1))
     assert nodes(stage) == {"n2"}
-    stage.kill_node("n2")
-    stage.remove_node("n2")
+    stage.store.commit(lambda tx: delete_node(tx, stage.node("n2"), "was removed"))
     assert not nodes(stage)
     request = RenewVolumeRequest(request_id="r", ref="data", node="n1")
     stage.store.commit(lambda tx: renew_volume(tx, request))
@@ -112,7 +112,7 @@ def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
     ("changes", "message"),
     [
         ({"placement": ON_N1}, "constraints"),
-        ({"mounts": (DATA, BIND)}, "/srv/pg is a bind mount"),
+        ({"mounts": (DATA, replace(BIND, target="/pg"))}, "/srv/pg is a bind mount"),
         ({"mounts": (replace(DATA, is_movable=True),)}, "x-movable"),
         ({"mode": ServiceMode.GLOBAL}, "on each node"),
         ({"replicas": 2}, "db.2 has separate data"),
@@ -156,6 +156,7 @@ def test_a_volume_that_is_added_during_the_copy_fails_the_move(stage: Stage) -> 
 
 
 def test_a_drain_moves_a_member_to_a_free_node_and_keeps_its_address(stage: Stage) -> None:
+    stage.register("n3")
     stage.create(members())
     stage.run()
     source, before = node_of(stage, "db.1"), serving(stage)
@@ -178,8 +179,7 @@ def test_a_volume_that_moved_while_stopped_is_lost_with_its_new_node(stage: Stag
     start(stage)
     run_until(stage)
     assert not nodes(stage)
-    stage.kill_node("n2")
-    stage.remove_node("n2")
+    stage.store.commit(lambda tx: delete_node(tx, stage.node("n2"), "was removed"))
     assert find(stage.store.tables, Volume, "data").lost
 
 
