@@ -9,6 +9,7 @@ INSTALLS = (
     "`make test SUITE=package` and `make test SUITE=release` install, upgrade and remove packages"
 )
 DUPLICATES = "requires a cloned node: tests/e2e/test_duplicate_node.py creates one"
+MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these commands"
 JOINS = "the tutorial test does the same on three machines"
 KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
@@ -31,6 +32,8 @@ LEFT_OUT = {
     ("containers.md", "systemctl try-restart podman.service"): PODMAN,
     ("storage.md", "apt-get install glusterfs-server *"): GLUSTER,
     ("storage.md", "skep storage *"): GLUSTER,
+    ("moving-volumes.md", "*"): MOVES,
+    ("cli.md", "skep volume move *"): MOVES,
     ("storage.md", "gluster *"): GLUSTER,
     ("storage.md", "ss -K *"): GLUSTER,
     (

@@ -12,7 +12,7 @@ import yaml
 from skep.cli.completion.scripts import SCRIPTS
 from skep.machine.remote import facts, setup
 from skep.machine.remote.cloudinit import parse_source, user_data
-from skep.worker.adapters import volumes, watchdog
+from skep.worker.adapters import transfers, volumes, watchdog
 
 
 def _join_script() -> str:
@@ -30,6 +30,7 @@ EMBEDDED_SCRIPTS = {
     "installation": setup.INSTALL,
     "read agent config": setup.READ_AGENT_CONFIG,
     "joining": _join_script(),
+    "move": transfers._PROLOGUE + transfers._RECEIVE.format(checksum=""),
     "guard": watchdog._SCRIPT,
     **{f"volume {action.value}": text for action, text in volumes._SCRIPTS.items()},
 }

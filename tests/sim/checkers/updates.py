@@ -407,6 +407,9 @@ class UpdateChecker:
         if is_restarted or (ready and self._moves_stop_first(service, node, old)):
             floor.is_armed = False
             return
+        if service.hold_reason(old.slot):
+            self._floors[service.id].is_armed = False
+            return
         self._check_stopped(service, old, tables, new.updated_at_ns)
 
     def _is_held(self, service: Service, node: Node, old: Task) -> bool:
