@@ -93,6 +93,7 @@ def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
     run(stage)
     deploy(stage, db(1))
     assert nodes(stage) == {"n2"}
+    del stage.workers[stage.node("n2").id]
     stage.store.commit(lambda tx: delete_node(tx, stage.node("n2"), "was removed"))
     assert not nodes(stage)
     request = RenewVolumeRequest(request_id="r", ref="data", node="n1")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import ClusterId, NodeId, RegistryId, VolumeId, replace
+from skep.domain.base import ClusterId, NodeId, RegistryId, TaskId, VolumeId, replace
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.session import VolumeDeleted
 from skep.domain.rows.objects import (
@@ -20,6 +20,7 @@ from skep.domain.rows.objects import (
     Object,
     Registry,
     Service,
+    Task,
     Volume,
     VolumeLocation,
 )
@@ -669,5 +670,29 @@ def test_limited_deployer_can_deploy_own_stack() -> None:
         for kind in ("secrets", "configs", "networks"):
             assert (await bench.request("DELETE", f"/{kind}/shop_{kind}"))[0] == 204
         assert not bench.store.tables.count(Stack)
+
+    with_harness(body)
+
+
+def test_a_drain_warns_about_slots_without_another_node_and_proceeds() -> None:
+    async def body(bench: Harness) -> None:
+        await bench.request("POST", "/services/create", WEB)
+        (web,), only = bench.store.tables.all(Service), node("w1")
+        task = Task(
+            id=TaskId("t"),
+            service_id=web.id,
+            service_name="web",
+            revision=1,
+            slot=1,
+            node_id=only.id,
+        )
+        for row in (only, task):
+            await bench.store.update(partial(_create, row))
+        _, before = await bench.request("GET", "/nodes/w1")
+        spec, version = {**before["Spec"], "Availability": "drain"}, str(before["Version"]["Index"])
+        status, response = await bench.request("POST", "/nodes/w1/update", spec, version=version)
+        assert status == 200
+        assert response["Warnings"][0].startswith("web.1 cannot run elsewhere")
+        assert (await bench.request("GET", "/nodes/w1"))[1]["Spec"] == spec
 
     with_harness(body)
