@@ -22,7 +22,7 @@ POLL_INTERVAL_S = 0.25
 
 
 class Moves(ResourceClient):
-    """Operations that move volumes between nodes. A move continues if the client disconnects."""
+    """Operations that move volumes between nodes."""
 
     async def start(
         self,
@@ -34,6 +34,8 @@ class Moves(ResourceClient):
         ignore_budget: bool = False,
     ) -> VolumeMove:
         """Start moving a volume, along with its services and their other volumes.
+
+        The move continues if the client disconnects.
 
         Args:
             volume: Name, ID, or unique ID prefix of the volume.
