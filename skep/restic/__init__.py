@@ -1,0 +1,1 @@
+"""Runs restic for workers, managers and the CLI. Version 0.14 and later are supported."""
