@@ -50,6 +50,7 @@ from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import configure_logging
 from skep.runtime.shutdown import run_daemon, stop_on_signals
+from skep.worker.adapters.backups import LazyBackupJobs
 from skep.worker.adapters.description import NodeDescriber, StorageMonitor
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.adapters.fingerprint import read_fingerprint
@@ -226,6 +227,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         on_directive=on_directive,
         install=partial(start_installation, Path(config.data_dir, "upgrade")),
         volumes=volumes.start,
+        backups=LazyBackupJobs(env, engines, launcher).start,
         tasks=TaskOperations(
             env,
             lambda: agent.tasks,

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -25,6 +26,7 @@ from skep.api import codec
 from skep.domain.base import Pairs, replace
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE, describe_mounts
 from skep.domain.messages.attach import FactsRequest, FactsResponse
+from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED
@@ -89,6 +91,7 @@ class NodeDescriber:
         self._network_notes: Pairs = ()
         self._docker_notes = DockerNotes()
         self._record_notes: Pairs = ()
+        self._restic_notes = restic_notes()
         self._disks = DiskCondition()
         self.records: Sequence[Path] = ()
         """Directories that may contain quarantined records."""
@@ -129,9 +132,10 @@ class NodeDescriber:
 
         async def watch_records() -> None:
             while True:
-                before = self._record_notes
+                before = self._record_notes, self._restic_notes
+                self._restic_notes = restic_notes()
                 self._record_notes = quarantine.node_attributes(RECORDS_NOTE, self.records)
-                if self._record_notes != before:
+                if (self._record_notes, self._restic_notes) != before:
                     on_change(self._description())
                 await self._env.clock.sleep(self._env.until_tick(RECORDS_PERIOD_S))
 
@@ -159,6 +163,7 @@ class NodeDescriber:
                 *docker.notes,
                 *self._storage_notes,
                 *self._record_notes,
+                *self._restic_notes,
             ),
             disk_problem=self._disks.problem,
             disk_warning=self._disks.warning,
@@ -208,6 +213,11 @@ class StorageMonitor:
                 log.info("storage=%s", notes[-1][1])
                 previous = notes
                 on_change(notes)
+
+
+def restic_notes() -> Pairs:
+    """Return the node attribute that reports whether restic is installed."""
+    return ((RESTIC_ATTRIBUTE, RESTIC_INSTALLED if shutil.which("restic") else "not installed"),)
 
 
 def mount_notes() -> Pairs:

@@ -33,6 +33,7 @@ from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
+from skep.worker.storage.adapters.directories import backup_state_directory, delete
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import MountSource, VolumeSpec
 from skep.worker.storage.core.entering import enter_command, path_below
@@ -234,6 +235,10 @@ class VolumeOperations:
             )
         else:
             await self._docker.remove_volume(removed.name)
+        if not volume_name_problem(removed.name):
+            with contextlib.suppress(OSError):
+                state = backup_state_directory(self._storage.places, removed.name)
+                await self._work.in_thread(delete, state)
 
     async def _locate(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
         """Return the location of a volume's data. Raises Rejected if it is not on this node."""

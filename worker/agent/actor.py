@@ -50,7 +50,14 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
-from skep.worker.requests.exec import CheckVolumes, Install, ReceiveImages, WorkOnTask, WorkOnVolume
+from skep.worker.requests.exec import (
+    CheckVolumes,
+    Install,
+    ReceiveImages,
+    StartBackupJob,
+    WorkOnTask,
+    WorkOnVolume,
+)
 from skep.worker.requests.leader_requests import ProbePaths
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
@@ -117,6 +124,8 @@ class AgentRuntime:
     """Receives pushed images."""
     on_task_change: Callable[[], None] = lambda: None
     """Called on every task state change."""
+    backups: StartBackupJob | None = None
+    """Runs the steps of backups and restores."""
     check_volumes: CheckVolumes | None = None
     probe_paths: ProbePaths | None = None
     """Inspects host paths for the leader."""

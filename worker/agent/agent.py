@@ -83,6 +83,7 @@ class Agent:
                 runtime.tasks,
                 runtime.images,
                 runtime.check_volumes,
+                runtime.backups,
             ),
         )
         session = SessionParts(

@@ -10,10 +10,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, TaskId
+from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
     ExecHeader,
@@ -39,6 +40,8 @@ from skep.worker.requests.running import (
     open_stream,
 )
 
+T = TypeVar("T")
+
 METHOD = "skep.v1.ExecutionWorkers/RunExec"
 
 Install = Callable[[ReleasePackage], Awaitable[Execution]]
@@ -47,6 +50,10 @@ Install = Callable[[ReleasePackage], Awaitable[Execution]]
 
 WorkOnVolume = Callable[[VolumeJob], Awaitable[Execution]]
 """Starts an operation on a volume's data. Raises Rejected or Retryable on failure."""
+
+
+StartBackupJob = Callable[[BackupJob], Awaitable[Execution]]
+"""Starts a step of a backup or restore."""
 
 
 WorkOnTask = Callable[[TaskJob], Awaitable[Execution]]
@@ -74,6 +81,7 @@ class OperationHandlers(NamedTuple):
     tasks: WorkOnTask | None = None
     images: ReceiveImages | None = None
     check_volumes: CheckVolumes | None = None
+    backups: StartBackupJob | None = None
 
 
 NO_HANDLERS = OperationHandlers()
@@ -149,13 +157,11 @@ class ExecRunner:
             task_id = request.task_id if request.job is None else TaskId(request.job.task)
             await self._handlers.check_volumes(task_id)
         if request.package is not None:
-            if self._handlers.install is None:
-                raise Rejected("this node does not support remote upgrades")
-            return await self._handlers.install(request.package)
+            return await _require(self._handlers.install, "remote upgrades")(request.package)
+        if request.backup is not None:
+            return await _require(self._handlers.backups, "backups")(request.backup)
         if request.volume is not None:
-            if self._handlers.volumes is None:
-                raise Rejected("this node does not support volume operations")
-            return await self._handlers.volumes(request.volume)
+            return await _require(self._handlers.volumes, "volume operations")(request.volume)
         if request.job is not None:
             if self._handlers.tasks is None:
                 raise Rejected("this node does not support task operations")
@@ -204,6 +210,12 @@ class ExecRunner:
             output.cancel()
             input_.cancel()
             await asyncio.wait((output, input_))
+
+
+def _require(handler: T | None, feature: str) -> T:
+    if handler is None:
+        raise Rejected(f"this node does not support {feature}")
+    return handler
 
 
 async def _receive_images(stream: Stream, job: PushJob, receive: ReceiveImages) -> None:

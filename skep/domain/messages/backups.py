@@ -4,8 +4,16 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import NodeId, Pairs, Struct, TaskId, redacted_repr
+from skep.domain.base import NodeId, Pairs, Struct, TaskId, lookup, redacted_repr
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
+from skep.domain.rows.nodes import Node
+
+RESTIC_ATTRIBUTE = "backups.restic"
+"""Whether restic is installed. Nodes without this attribute do not support backup jobs."""
+RESTIC_INSTALLED = "installed"
+
+JOB_HEARTBEAT_S = 5.0
+"""The interval at which a node reports that a job is still running."""
 
 
 class Repository(Struct, frozen=True, kw_only=True):
@@ -60,11 +68,27 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """The snapshot to restore or, when saving, the latest good snapshot."""
     task_id: TaskId | None = None
     command: str = ""
+    expects_files: bool = False
+    """For SAVE_FILES, whether an empty volume is an error, because it used to have files."""
+    keep_previous: bool = False
+    """For COMMIT, whether to keep the previous files until the volume is removed."""
 
 
 class BackupResult(Struct, frozen=True, kw_only=True):
-    """The result of a successful `BackupJob`. Only the SAVE actions set its fields."""
+    """The result of a successful `BackupJob`. The SAVE actions describe their snapshot."""
 
     snapshot_id: str = ""
     size_bytes: int = 0
     file_count: int = 0
+    kept_path: str = ""
+    """For COMMIT, the directory on the node with the previous files, if any were kept."""
+
+
+def why_cannot_back_up(node: Node, *, needs_restic: bool = True) -> str:
+    """Return why a node cannot run backup jobs, or "" if it can."""
+    state = lookup(node.description.attributes, RESTIC_ATTRIBUTE)
+    if state is None:
+        return f"node {node.name} runs a release that does not support backups; upgrade it"
+    if needs_restic and state != RESTIC_INSTALLED:
+        return f"restic is not installed on node {node.name}; install the restic package"
+    return ""

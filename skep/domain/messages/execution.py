@@ -11,6 +11,7 @@ import enum
 import msgspec
 
 from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId, wire_name
+from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.peers import PeerLink
@@ -278,6 +279,7 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     """Whether a deployer is running a command or copying files. If so, the request is rejected for
     tasks that mount an engine volume with host access.
     """
+    backup: BackupJob | None = None
 
 
 class ExecHeader(Struct, frozen=True, kw_only=True):

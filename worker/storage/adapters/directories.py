@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import os
 import subprocess
 from pathlib import Path
@@ -25,6 +26,7 @@ VOLUMES = "volumes"
 MODE = 0o755
 # A volume is renamed before it is deleted, so that no task sees it partly deleted.
 _REMOVED = ".removed-"
+RESTORE_WORKSPACE = ".skep-restore"
 
 
 class DirectoryDriver:
@@ -69,6 +71,7 @@ class DirectoryDriver:
         try:
             with contextlib.suppress(FileNotFoundError), self._open_volumes() as volumes:
                 delete(Path(removed), volumes)
+                delete(Path(restore_workspace(path.name)), volumes)
                 os.rename(f"{volumes}/{path.name}", f"{volumes}/{removed}")
                 delete(Path(removed), volumes)
         except OSError as error:
@@ -89,6 +92,17 @@ class SharedDriver(DirectoryDriver):
 
     def _open_volumes(self) -> contextlib.AbstractContextManager[str]:
         return open_beneath(self._directory.parent, VOLUMES)
+
+
+def restore_workspace(name: str) -> str:
+    """Return the name of the sibling directory in which restores of directory `name` are staged."""
+    # The name may already have the maximum length.
+    return f"{RESTORE_WORKSPACE}-{name[:50]}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:32]}"
+
+
+def backup_state_directory(places: DriverPlaces, volume_name: str) -> Path:
+    """Return the directory in which this node keeps its state for a volume's backup jobs."""
+    return Path(places.own, "backup-jobs", volume_name).absolute()
 
 
 def delete(directory: Path, parent: str | None = None) -> None:

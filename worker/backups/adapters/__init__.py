@@ -1,0 +1,1 @@
+"""Access to volumes, tasks and restic for backup jobs."""

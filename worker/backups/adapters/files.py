@@ -1,0 +1,162 @@
+"""Saves a volume's files with restic, and extracts them again. Runs in the helper process.
+
+restic skips a file if its size and timestamps match the parent snapshot. A write through `mmap`
+updates the timestamps only if the page was clean. Every backup therefore starts by syncing the file
+system, after which only a file that changes during that backup can have unnoticed writes. If there
+is such a file, or any doubt, the next backup reads everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from pathlib import Path
+
+from skep.domain.messages.backups import BackupResult
+from skep.errors import Rejected
+from skep.restic.errors import Failure, ResticError
+from skep.restic.runner import Restic
+from skep.worker.backups.adapters import attributes, mounts
+from skep.worker.backups.adapters.protocol import HelperRequest
+from skep.worker.backups.adapters.staging import Workspace
+from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
+
+# These update timestamps as described above, using this node's clock.
+_RELIABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs")
+# Timestamps can be rounded down to a second.
+_TIMESTAMP_ERROR_NS = 1_100_000_000
+_SYNC_PERIOD_S = 0.5
+
+
+async def save(request: HelperRequest, workspace: Workspace) -> BackupResult:
+    """Save the volume as a snapshot. Raises ResticError, Rejected or OSError on failure."""
+    job = request.job
+    try:
+        directory = workspace.open_volume()
+    except FileNotFoundError:
+        raise Rejected("it does not exist on this node") from None
+    started_at_ns = time.time_ns() - _TIMESTAMP_ERROR_NS
+    path, period_ns = _prepare_change_detection(request, directory)
+    excluded = RESTORE_WORKSPACE if workspace.is_in_volume else ""
+    inventory = attributes.scan(directory, excluded, period_ns)
+    _check_not_empty(request, inventory.entry_count)
+    restic = _create_restic(request, directory, writable=False)
+
+    async def run(parent: str) -> str:
+        source = Path(mounts.DATA) if restic.root else path
+        tags = (job.operation_id, *inventory.tags)
+        return await restic.save_directory(source, parent=parent, tags=tags, exclude=excluded)
+
+    parent = job.snapshot_id if period_ns and not inventory.has_changes_in_period else ""
+    try:
+        snapshot_id = await run(parent)
+    except ResticError as error:
+        if not parent or error.failure not in (Failure.DAMAGED, Failure.OTHER):
+            raise
+        snapshot_id = await run("")
+    _check_not_removed(workspace, directory, inventory)
+    _record_period(request, snapshot_id, started_at_ns)
+    return BackupResult(
+        snapshot_id=snapshot_id, size_bytes=inventory.size_bytes, file_count=inventory.file_count
+    )
+
+
+async def stage(request: HelperRequest, workspace: Workspace) -> None:
+    """Stage the job's snapshot. Raises ResticError, Rejected or OSError on failure."""
+    job = request.job
+    if workspace.is_in_volume and not job.snapshot_id:
+        raise Rejected(
+            "it is a mount point, so its files cannot be set aside while a dump is loaded; restore "
+            "into a new volume instead"
+        )
+    if not (directory := workspace.start_staging(job.operation_id, job.snapshot_id)):
+        return
+    try:
+        if job.snapshot_id:
+            restic = _create_restic(request, directory, writable=True)
+            await _extract(restic, job.snapshot_id, directory)
+        workspace.finish_staging(job.operation_id, job.snapshot_id)
+    except BaseException:
+        # The files may have filled the disk that running tasks need.
+        with contextlib.suppress(OSError):
+            workspace.revert(job.operation_id)
+        raise
+
+
+async def _extract(restic: Restic, snapshot_id: str, directory: str) -> None:
+    version = await restic.version()
+    can_skip_holes = version >= (0, 15)
+    target = mounts.DATA if restic.root else _resolve(directory)
+    restoring = asyncio.create_task(restic.restore(snapshot_id, target, sparse=can_skip_holes))
+    try:
+        snapshots = await restic.snapshots(snapshot_id)
+        tags = snapshots[0].tags if snapshots else ()
+        attributes.check_support(directory, tags, version)
+        # Writing to disk during the download shortens the final sync.
+        while not (await asyncio.wait((restoring,), timeout=_SYNC_PERIOD_S))[0]:
+            await asyncio.to_thread(mounts.sync_filesystem, directory)
+        restoring.result()
+    finally:
+        restoring.cancel()
+        await asyncio.gather(restoring, return_exceptions=True)
+    if not snapshots:
+        raise Rejected("the snapshot's tags could not be read; try again")
+    if attributes.SPARSE in tags and not can_skip_holes:
+        attributes.dig_holes(directory)
+
+
+def _create_restic(request: HelperRequest, directory: str, *, writable: bool) -> Restic:
+    if request.job.repository is None:
+        raise Rejected("a repository is required")
+    # The tasks of a rootless agent run as its user, so confinement would protect nothing.
+    if os.geteuid() != 0:
+        return Restic(request.job.repository)
+    root = f"{request.location.state_directory}/root"
+    mounts.build_root(root, directory, writable=writable)
+    return Restic(request.job.repository, root=root)
+
+
+def _check_not_empty(request: HelperRequest, entry_count: int) -> None:
+    if entry_count == 0 and (request.location.is_external or request.job.expects_files):
+        raise Rejected(
+            "it is empty, so its file system may not be mounted; if it is meant to be empty, "
+            "create any file in it"
+        )
+
+
+def _check_not_removed(workspace: Workspace, directory: str, before: attributes.Inventory) -> None:
+    """Reject the loss of the whole volume, which restic treats like any deleted files."""
+    with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+        is_emptied = before.entry_count > 0 and next(entries, None) is None
+        if not is_emptied and os.path.samefile(directory, workspace.open_volume()):
+            return
+    raise Rejected("it was emptied, removed or replaced during the backup")
+
+
+def _resolve(directory: str) -> str:
+    return os.path.realpath(directory)
+
+
+def _prepare_change_detection(request: HelperRequest, directory: str) -> tuple[Path, range]:
+    """Return the volume's path, and when its parent snapshot was saved if that can be relied on."""
+    path, filesystems = Path(_resolve(directory)), mounts.list_mounts()
+    filesystem = next(filter(None, map(filesystems.get, (path, *path.parents))), "")
+    if filesystem in _RELIABLE_FILESYSTEMS:
+        mounts.sync_filesystem(directory)
+        with contextlib.suppress(OSError, ValueError):
+            start, end, snapshot_id = _period_file(request).read_text().split()
+            if snapshot_id == request.job.snapshot_id:
+                return path, range(int(start), int(end))
+    return path, range(0)
+
+
+def _record_period(request: HelperRequest, snapshot_id: str, started_at_ns: int) -> None:
+    # The ID comes last, so that a truncated file matches no snapshot.
+    with contextlib.suppress(OSError):
+        _period_file(request).write_text(f"{started_at_ns} {time.time_ns()} {snapshot_id}")
+
+
+def _period_file(request: HelperRequest) -> Path:
+    return Path(request.location.state_directory, "last-backup")

@@ -1,0 +1,41 @@
+"""The messages between the agent and its backup helper process, each one line of JSON."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.restic.errors import Failure
+from skep.worker.storage.core.driver import MountSource
+
+
+@dataclass(frozen=True, kw_only=True)
+class Location:
+    """Where a volume's files are on this node."""
+
+    source: MountSource
+    shared_directory: str
+    """The node's shared storage, below which symbolic links must not be followed."""
+    state_directory: str
+    """A private directory on the node for this volume."""
+    is_external: bool = False
+    """Whether options or a plugin define the volume, so that it may depend on a mount."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HelperRequest:
+    """A job that operates on a volume's files."""
+
+    job: BackupJob
+    location: Location
+    search_path: str
+    """The agent's PATH, which the launcher does not pass on."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HelperResponse:
+    """Either a result or a problem. `failure` is set if the problem is a `ResticError`."""
+
+    result: BackupResult | None = None
+    problem: str = ""
+    failure: Failure | None = None
