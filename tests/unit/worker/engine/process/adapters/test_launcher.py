@@ -51,7 +51,8 @@ SLEEP = ("sleep", "1000")
 class Launcher:
     """A launcher process and its socket, which outlives it as with systemd socket activation."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, prefix: tuple[str, ...] = ()) -> None:
+        self._prefix = prefix
         self.path = str(directory / "launcher.sock")
         self._listening = socket.socket(socket.AF_UNIX)
         self._listening.bind(self.path)
@@ -59,7 +60,7 @@ class Launcher:
         self.start()
 
     def start(self) -> None:
-        command = (sys.executable, "-P", "-m", "skep.worker.launcher")
+        command = (*self._prefix, sys.executable, "-P", "-m", "skep.worker.launcher")
         self._running = subprocess.Popen(command, stdin=self._listening.fileno())
 
     def stop(self) -> None:

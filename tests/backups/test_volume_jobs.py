@@ -1,0 +1,252 @@
+"""Backups and restores of files on one node, through the launcher. Requires root."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import os
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from skep.domain.base import pairs
+from skep.domain.messages.backups import BackupAction, Repository
+from skep.errors import Rejected
+from skep.restic.errors import ResticError
+from skep.restic.runner import Restic
+from tests.backups.node import Node, describe_tree, mounted, sftp_repository, stream
+from tests.backups.node import repository as repository
+from tests.backups.node import version as version
+from tests.support.local_cluster import eventually
+from tests.support.s3 import S3Server
+
+NOBODY = 65534
+ORDINARY_FILES = r"""
+mkdir -p empty deep/er read-only .skep-restore
+head -c 2000000 /dev/urandom >deep/er/file
+ln deep/er/file link
+touch -- $'new\nline' $'\xff\xfe' '-r *' 'back\slash' read-only/file
+ln -s /etc/shadow absolute; ln -s missing dangling
+mkfifo fifo
+truncate -s 64M sparse; echo end >>sparse
+touch -d 1969-01-01 ancient
+chmod 555 read-only; chmod 1777 empty; chmod 2750 .
+"""
+PRIVILEGED_FILES = """
+mknod null c 1 3; mknod block b 7 200
+chown -h 70:71 . sparse absolute; chown 3000000000 link
+chmod 6755 sparse; chmod 0 ancient
+setcap cap_net_bind_service=ep sparse
+"""
+ACL = struct.pack("<I", 2) + b"".join(
+    struct.pack("<HHi", tag, 5, 1234 if tag == 2 else -1) for tag in (1, 2, 4, 16, 32)
+)
+one_version = pytest.mark.parametrize("version", ["debian"], indirect=True)
+
+
+@pytest.fixture
+def node(repository: Repository) -> Iterator[Node]:
+    with contextlib.closing(Node(repository)) as node:
+        yield node
+
+
+def test_every_kind_of_file_is_restored(node: Node) -> None:
+    node.shell(ORDINARY_FILES + PRIVILEGED_FILES)
+    for path, name, value in (
+        (".", "user.root", b"\0\xff"),
+        ("link", "user.a=b", b"c"),
+        ("deep", "trusted.overlay.opaque", b"y"),
+        ("deep", "system.posix_acl_default", ACL),
+        ("link", "system.posix_acl_access", ACL),
+        ("fifo", "system.posix_acl_access", ACL),
+    ):
+        os.setxattr(node.volume / path, name, value)
+    before, snapshot_id = describe_tree(node.volume), node.save()
+    restic = Restic(node.repository)
+    assert asyncio.run(restic.read_back(snapshot_id)) > 64 << 20
+    [snapshot] = asyncio.run(restic.snapshots())
+    assert snapshot.paths == ("/data",)
+    assert "op1" in snapshot.tags
+    node.shell("rm -r deep; touch newer; chown 0 .")
+    node.restore(snapshot_id)
+    assert describe_tree(node.volume) == before
+    assert (node.volume / "sparse").stat().st_blocks * 512 < 16 << 20
+    assert os.listdir(node.volume.parent) == ["files"]
+
+
+def test_rootless_agent(node: Node) -> None:
+    with contextlib.closing(Node(node.repository, NOBODY)) as rootless:
+        rootless.shell(ORDINARY_FILES)
+        before, snapshot_id = describe_tree(rootless.volume), rootless.save()
+        for target in (rootless, node):
+            target.shell("touch newer")
+            target.restore(snapshot_id)
+            assert describe_tree(target.volume) == before
+        node.shell("touch owned-by-root")
+        with pytest.raises(Rejected, match="several owners"):
+            rootless.restore(node.save())
+        rootless.shell("chmod 0 link")
+        with pytest.raises(ResticError, match=r"incomplete.*permission denied"):
+            rootless.save()
+
+
+@one_version
+def test_unsupported_files_and_targets_are_rejected(node: Node) -> None:
+    for script, message in (
+        (r"ln -s $'\xff' a", "'a': symbolic link targets that are not UTF-8"),
+        ("mkfifo a; ln a b", "hard links to"),
+    ):
+        node.shell(script)
+        with pytest.raises(Rejected, match=message):
+            node.save()
+        node.shell("rm *")
+    os.setxattr(node.volume, "user.a", b"b")
+    snapshot_id = node.save()
+    with mounted(node.volume, "-t", "ramfs", "skep-test"):
+        with pytest.raises(Rejected, match="extended attributes, which this node cannot set"):
+            node.restore(snapshot_id)
+        assert os.listdir(node.volume) == []
+    dump = asyncio.run(Restic(node.repository).save_stream(stream(b"a"), "dump"))
+    with pytest.raises(Rejected, match="not a backup of a volume's files"):
+        node.restore(dump.snapshot_id)
+
+
+@one_version
+def test_missing_or_redirected_volume_is_never_saved(node: Node, tmp_path: Path) -> None:
+    node.shared.mkdir()
+    for fields in (
+        {"volume": "other"},
+        {"driver": "shared"},
+        {"expects_files": True},
+        {"driver_options": pairs({"type": "none", "o": "bind", "device": str(tmp_path)})},
+    ):
+        with pytest.raises(Rejected, match=r"does not exist|may not be mounted"):
+            node.save(**fields)
+    (node.shared / "volumes").mkdir()
+    (node.shared / "volumes/files").symlink_to(tmp_path)
+    with pytest.raises(Rejected, match="Not a directory"):
+        node.save(driver="shared")
+    nested = mounted(node.volume / "a b", "-t", "tmpfs", "skep-test")
+    with nested, pytest.raises(Rejected, match="a file system is mounted at"):
+        node.save()
+    assert asyncio.run(Restic(node.repository).snapshots()) == []
+
+
+@one_version
+def test_shared_and_mounted_volumes(node: Node, tmp_path: Path) -> None:
+    node.shell("mkdir a; echo b >a/b; chown 70 .")
+    image = str(tmp_path / "image")
+    subprocess.run(("mkfs.ext4", "-q", image, "16M"), check=True)
+    options = pairs({"type": "ext4", "o": "loop", "device": image})
+    node.restore(node.save(), volume="disk", driver_options=options)
+    (node.shared / "volumes").mkdir(parents=True)
+    node.restore(node.save(volume="disk", driver_options=options), driver="shared")
+    node.restore(node.save(driver="shared"), volume="copy")
+    copy = node.volume.with_name("copy")
+    assert (os.listdir(copy), copy.stat().st_uid) == (["a"], 70)
+    assert describe_tree(copy / "a") == describe_tree(node.volume / "a")
+
+
+def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
+    with mounted(node.volume.parent, "-t", "tmpfs", "-o", "size=3m", "skep-test"):
+        node.volume.mkdir()
+        node.shell("head -c 2000000 /dev/urandom >file")
+        before, snapshot_id = describe_tree(node.volume), node.save()
+        with pytest.raises(ResticError, match="out of space"):
+            node.restore(snapshot_id)
+        assert describe_tree(node.volume) == before
+        assert os.listdir(node.volume.parent) == ["files"]
+    pack = max(s3.directory.glob("*/data/*/*"), key=lambda path: path.stat().st_size)
+    pack.write_bytes(bytes(8) + pack.read_bytes()[8:])
+    with pytest.raises(ResticError, match="damaged"):
+        node.restore(snapshot_id)
+    with pytest.raises(Rejected, match="no files are staged"):
+        node.run(BackupAction.SWAP)
+
+
+def test_writes_through_mmap_are_saved(node: Node) -> None:
+    path = node.volume / "file"
+    path.write_bytes(b"0")
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 1) as memory:
+        # The page is already dirty when the first backup starts.
+        memory[:] = b"1"
+        eventually(lambda: time.time() > path.stat().st_ctime + 2, 60.0)
+        parent = node.save()
+        memory[:] = b"2"
+        node.restore(parent := node.save(snapshot_id=parent), volume="copy")
+        assert (node.volume / "../copy/file").read_bytes() == b"2"
+
+        async def save_while_writing() -> str:
+            saving = asyncio.create_task(node.run_async(BackupAction.SAVE_FILES))
+            while not (await asyncio.wait((saving,), timeout=0.01))[0]:
+                memory[:] = b"3"
+            return saving.result().snapshot_id
+
+        parent = asyncio.run(save_while_writing())
+        memory[:] = b"4"
+        node.restore(node.save(snapshot_id=parent), volume="copy")
+        assert (node.volume / "../copy/file").read_bytes() == b"4"
+
+
+def test_vanishing_files_do_not_fail_a_backup(node: Node) -> None:
+    node.shell("head -c 20000000 /dev/urandom | split -b 100000 - a")
+    script = (
+        "import itertools, os\n"
+        "for n in itertools.count():\n"
+        "    os.mknod(f'z{n}'); os.mkdir(f'y{n}')\n"
+        "    if n > 99: os.unlink(f'z{n - 100}'); os.rmdir(f'y{n - 100}')"
+    )
+    with subprocess.Popen((sys.executable, "-c", script), cwd=node.volume) as writer:
+        try:
+            snapshot_id = node.save()
+        finally:
+            writer.kill()
+    assert asyncio.run(Restic(node.repository).read_back(snapshot_id)) == 20_000_000
+
+
+@pytest.mark.usefixtures("version")
+def test_sftp(tmp_path: Path) -> None:
+    with sftp_repository(tmp_path) as repository, contextlib.closing(Node(repository)) as node:
+        asyncio.run(Restic(repository).init())
+        node.shell("echo a >file")
+        node.restore(node.save(), volume="copy")
+        assert describe_tree(node.volume.with_name("copy")) == describe_tree(node.volume)
+
+
+def find_restic(operation_id: str) -> list[Path]:
+    """Return the /proc directories of the restic processes that save an operation's snapshot."""
+    found = subprocess.run(("pgrep", "-f", f"^/restic .*={operation_id}"), capture_output=True)
+    return [Path("/proc", pid) for pid in found.stdout.decode().split()]
+
+
+@pytest.mark.usefixtures("version")
+@one_version
+def test_restic_is_confined_without_its_key_and_stops_with_the_job(tmp_path: Path) -> None:
+    operation_id = os.urandom(8).hex()
+
+    async def body(node: Node) -> None:
+        job = node.run_async(BackupAction.SAVE_FILES, operation_id=operation_id)
+        saving = asyncio.create_task(job)
+        await asyncio.to_thread(eventually, lambda: list(tmp_path.rglob("locks/*")), 120.0)
+        root = find_restic(operation_id)[0] / "root"
+        assert not any((root / path).exists() for path in ("proc", "var", "run", "etc/shadow"))
+        assert not any(os.access(root / path, os.W_OK) for path in (".", "data", "usr"))
+        [known_hosts] = root.glob("tmp/*/file")
+        assert "PRIVATE" not in known_hosts.read_text()
+        saving.cancel()
+        await asyncio.wait((saving,))
+        await asyncio.to_thread(eventually, lambda: not find_restic(operation_id), 60.0)
+        node.shell("rm large")
+        await node.run_async(BackupAction.SAVE_FILES)
+
+    with sftp_repository(tmp_path) as repository, contextlib.closing(Node(repository)) as node:
+        asyncio.run(Restic(repository).init())
+        node.shell("truncate -s 500G large")
+        asyncio.run(body(node))
+        assert len(asyncio.run(Restic(repository).snapshots())) == 1
