@@ -81,7 +81,7 @@ class S3Server:
             f"--addr={self.host}:{self.port}",
             f"--auth-key={','.join(self.manager)}",
             # Tests corrupt and delete files directly.
-            "--dir-cache-time=0s",
+            "--dir-cache-time=1s",
         )
 
 
