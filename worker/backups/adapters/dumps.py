@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 
 from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.messages.execution import ExecSpec
@@ -24,7 +24,8 @@ TAIL_BYTES = 1000
 # Archive readers may leave padding at the end of their input.
 UNREAD_LIMIT_BYTES = 16 * 1024
 
-StartCommand = Callable[[ExecSpec], Awaitable[Execution]]
+StartCommand = Callable[[ExecSpec], contextlib.AbstractAsyncContextManager[Execution]]
+"""Runs a command in the task, and kills it and its children when the context exits."""
 
 # The arguments are the command and a marker. Without pipefail, `pg_dump | gzip` always succeeds.
 _CHOOSE_SHELL = """
@@ -131,11 +132,8 @@ async def _start_command(
 ) -> AsyncIterator[_Command]:
     marker = env.ids.new_id()
     argv = ("sh", "-c", script, "sh", job.command, marker)
-    execution = await start(ExecSpec(argv=argv, has_input=True, is_confined=job.is_confined))
-    try:
+    async with start(ExecSpec(argv=argv, has_input=True, is_confined=job.is_confined)) as execution:
         yield _Command(env, execution, "dump" if script == _SAVE else "restore", marker)
-    finally:
-        await execution.close()
 
 
 async def _read_dump(command: _Command) -> AsyncIterator[bytes]:

@@ -71,6 +71,9 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
         (state / "tmp").mkdir()
         os.environ["TMPDIR"] = str(state / "tmp")
     workspace = _open_workspace(stack, request)
+    if job.action in (BackupAction.SWAP, BackupAction.REVERT):
+        # Finish moving the files, rather than leave the volume incomplete until the next job.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
     match job.action:
         case BackupAction.SAVE_FILES:
             return asyncio.run(files.save(request, workspace))

@@ -8,12 +8,14 @@ import logging
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
 from skep.api import codec
+from skep.domain.base import TaskId
 from skep.domain.messages.backups import JOB_HEARTBEAT_S, BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import ExecOutput, ExecSpec
 from skep.domain.messages.logs import LogStream
@@ -38,6 +40,13 @@ log = logging.getLogger(__name__)
 _HELPER = programs.Program(argv=(sys.executable, "-P", "-m", "skep.worker.backups.adapters.helper"))
 # It becomes a directory name and a restic tag.
 _OPERATION_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+
+
+@runtime_checkable
+class _LeavesChildren(Protocol):
+    """An execution for which `close` kills only the first process."""
+
+    async def kill_with_children(self, work: BackgroundWork) -> None: ...
 
 
 class BackupJobs:
@@ -112,12 +121,19 @@ class BackupJobs:
         task_id = job.task_id
         if job.repository is None or task_id is None or not job.command:
             raise Rejected("a repository, a task and a command are required")
-
-        def start(spec: ExecSpec) -> Awaitable[Execution]:
-            return call_owning_engine(self._engines, lambda engine: engine.exec(task_id, spec))
-
+        start = partial(self._exec, task_id)
         transfer = dumps.save if job.action is BackupAction.SAVE_DUMP else dumps.load
         return await transfer(self._env, Restic(job.repository), start, job)
+
+    @contextlib.asynccontextmanager
+    async def _exec(self, task_id: TaskId, spec: ExecSpec) -> AsyncIterator[Execution]:
+        command = await call_owning_engine(self._engines, lambda engine: engine.exec(task_id, spec))
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(command.close)
+            # Otherwise, a restore command would take a truncated dump for a complete one.
+            if isinstance(command, _LeavesChildren):
+                stack.push_async_callback(command.kill_with_children, self._work)
+            yield command
 
     async def _run_helper(self, job: BackupJob) -> BackupResult:
         location = await self._locator.locate(job)

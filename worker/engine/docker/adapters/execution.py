@@ -12,6 +12,7 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import probe
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
@@ -106,6 +107,14 @@ class ContainerExecution:
             return ExecOutput(problem=f"failed to get the exit code: {error}")
         self._has_exited = True
         return ExecOutput(exit_code=code)
+
+    async def kill_with_children(self, work: BackgroundWork) -> None:
+        """Kill the command and the processes that it started, which `close` leaves running."""
+        if not self._has_exited:
+            with contextlib.suppress(ApiError, Retryable, Rejected):
+                await probe.kill_with_children(
+                    self._api, self._env, work, self._id, self._container_id
+                )
 
     async def close(self) -> None:
         if self._is_closed:

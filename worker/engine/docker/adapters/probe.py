@@ -168,6 +168,14 @@ async def kill(api: DockerApi, env: Env, exec_id: str, container_id: str) -> Non
         _kill_process(container_id, process)
 
 
+async def kill_with_children(
+    api: DockerApi, env: Env, work: BackgroundWork, exec_id: str, container_id: str
+) -> None:
+    """Kill an exec's process and the processes that it started, if they run on this node."""
+    if pid := await _wait_for_pid(api, env, exec_id):
+        await _kill_tree(env, work, container_id, pid)
+
+
 async def _wait_for_pid(api: DockerApi, env: Env, exec_id: str) -> int:
     """Return the PID of a running exec, or 0 if it has exited or does not start.
 
