@@ -1,0 +1,114 @@
+"""Backup jobs that involve an engine: dumps in tasks, and Docker's volumes. Requires root."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from skep.domain.messages.backups import BackupAction, BackupJob, Repository
+from skep.errors import Rejected
+from skep.restic.errors import ResticError
+from skep.restic.runner import Restic
+from skep.worker.backups.adapters.jobs import BackupJobs
+from skep.worker.backups.adapters.location import VolumeLocator
+from skep.worker.engine.protocol import Engine
+from skep.worker.storage.adapters.storage import Storage
+from skep.worker.storage.core.driver import DriverPlaces
+from tests.backups.node import repository as repository
+from tests.backups.node import version as version
+from tests.e2e.dockerbench import bench
+from tests.support.dockerd import Dockerd, dockerd
+from tests.support.s3 import S3Server
+from tests.unit.worker.engine.process.adapters.harness import new_env, open_harness
+
+SAVE, LOAD = BackupAction.SAVE_DUMP, BackupAction.LOAD_DUMP
+
+
+@pytest.fixture(scope="module")
+def docker() -> Iterator[Dockerd]:
+    with dockerd() as engine:
+        yield engine
+
+
+class Jobs:
+    def __init__(self, engine: Engine, repository: Repository, locator: VolumeLocator) -> None:
+        self.repository = repository
+        self._jobs = BackupJobs(new_env(), locator, {engine.name: engine}, "")
+
+    async def run(self, action: BackupAction, command: str = "", **fields: Any) -> str:
+        fields = {"operation_id": "op", "volume": "files", "task_id": "t1", **fields}
+        job = BackupJob(action=action, command=command, repository=self.repository, **fields)
+        return (await self._jobs.run(job)).snapshot_id
+
+
+async def check_dumps(jobs: Jobs, s3: S3Server, file: str) -> None:
+    for command, message in (
+        ("echo half; echo reason >&2; exit 4", "the dump command exited with code 4\nreason"),
+        ("false | gzip", "exited with code 1"),
+        ("false; echo done", "exited with code 1"),
+        ("echo half; kill -9 $$", "exited with code 137"),
+        ("cat", "the dump is empty"),
+    ):
+        with pytest.raises((Rejected, ResticError), match=message):
+            await jobs.run(SAVE, command)
+    assert await Restic(jobs.repository).snapshots() == []
+    snapshot_id = await jobs.run(SAVE, f"head -c 30000000 /dev/urandom | tee {file}")
+    await jobs.run(LOAD, f"tee /dev/stderr | cmp - {file}", snapshot_id=snapshot_id)
+    for command, message in (("exit 5", "exited with code 5"), ("true", "read only 0 of")):
+        with pytest.raises(Rejected, match=message):
+            await jobs.run(LOAD, command, snapshot_id=snapshot_id)
+    pack = max(s3.directory.glob("*/data/*/*"), key=lambda path: path.stat().st_size)
+    pack.write_bytes(bytes(8) + pack.read_bytes()[8:])
+    with pytest.raises(ResticError, match="damaged"):
+        await jobs.run(LOAD, f"cat >/dev/null; rm {file}", snapshot_id=snapshot_id)
+    # The command never saw the end of its input.
+    await jobs.run(SAVE, f"ls {file}")
+
+
+def test_dumps_of_a_process(repository: Repository, s3: S3Server, tmp_path: Path) -> None:
+    async def body() -> None:
+        async with open_harness(tmp_path / "tasks") as harness:
+            await harness.run("t1", "sleep", "1000")
+            await check_dumps(Jobs(harness.engine, repository, mock.Mock()), s3, f"{tmp_path}/file")
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("version", ["debian"], indirect=True)
+def test_dumps_of_a_container(
+    repository: Repository, s3: S3Server, docker: Dockerd, tmp_path: Path
+) -> None:
+    async def body() -> None:
+        async with bench(tmp_path, docker) as harness:
+            await harness.run("t1", "sleep", "1000")
+            await check_dumps(Jobs(harness.engine, repository, mock.Mock()), s3, "/tmp/file")
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("version", ["debian"], indirect=True)
+def test_docker_volume(repository: Repository, docker: Dockerd, tmp_path: Path) -> None:
+    file = docker.data / "volumes/files/_data/file"
+
+    async def body() -> None:
+        async with bench(tmp_path, docker) as harness:
+            engine, storage = harness.engine, Storage(DriverPlaces(str(tmp_path)))
+            jobs = Jobs(engine, repository, VolumeLocator(harness.env, storage, engine))
+            with pytest.raises(Rejected, match="does not exist"):
+                await jobs.run(BackupAction.SAVE_FILES, engine="docker")
+            await engine.create_volume("files")
+            file.write_text("saved")
+            snapshot_id = await jobs.run(BackupAction.SAVE_FILES)
+            await engine.remove_volume("files")
+            for action in (BackupAction.REVERT, BackupAction.STAGE, BackupAction.SWAP):
+                await jobs.run(action, engine="docker", snapshot_id=snapshot_id)
+            assert file.read_text() == "saved"
+            await engine.remove_volume("files")
+            assert not file.parents[1].exists()
+
+    asyncio.run(body())
