@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from skep.domain.messages.backups import Repository
@@ -39,6 +39,8 @@ class Backend(NamedTuple):
     environment: dict[str, str]
     secrets: tuple[str, ...]
     """Values to redact from restic's output."""
+    ssh_log: BinaryIO | None = None
+    """ssh's error messages, which restic can lose when ssh exits."""
 
 
 def find_executable(name: str, package: str) -> str:
@@ -72,13 +74,16 @@ def open_backend(repository: Repository, url: str, root: str) -> Iterator[Backen
         "RESTIC_PASSWORD": repository.password,
     }
     arguments: tuple[str, ...] = ()
+    ssh_log = None
     with contextlib.ExitStack() as files:
 
         def share(text: str) -> str:
             return files.enter_context(_share_file(f"{text.strip()}\n", root))
 
         if endpoint is not None and url.startswith("sftp:"):
-            command = _ssh_command(repository, share, is_confined=bool(root))
+            log_path = share("")
+            ssh_log = files.enter_context(open(root + log_path, "rb"))
+            command = _ssh_command(repository, share, log_path, is_confined=bool(root))
             arguments = ("--option", f"sftp.command={command}")
         elif endpoint is not None:
             environment["AWS_ACCESS_KEY_ID"] = credentials.user
@@ -88,10 +93,12 @@ def open_backend(repository: Repository, url: str, root: str) -> Iterator[Backen
                 arguments = ("--cacert", share(endpoint.ca_certificate))
         token = urlsplit(url.removeprefix("rest:")).password
         secrets = filter(None, (repository.password, credentials.secret, token))
-        yield Backend(arguments, environment, tuple(secrets))
+        yield Backend(arguments, environment, tuple(secrets), ssh_log)
 
 
-def _ssh_command(repository: Repository, share: Callable[[str], str], *, is_confined: bool) -> str:
+def _ssh_command(
+    repository: Repository, share: Callable[[str], str], log_path: str, *, is_confined: bool
+) -> str:
     endpoint = repository.endpoint
     assert endpoint is not None
     find_executable("ssh", "openssh-client")
@@ -104,7 +111,16 @@ def _ssh_command(repository: Repository, share: Callable[[str], str], *, is_conf
         # authenticating, and so before restic accesses the volume.
         options += ["PermitLocalCommand=yes", f"LocalCommand=rm {key}"]
     words = (
-        *("ssh", "-F", "/dev/null", "-i", key, *(f"-o{option}" for option in options)),
+        *(
+            "ssh",
+            "-F",
+            "/dev/null",
+            "-E",
+            log_path,
+            "-i",
+            key,
+            *(f"-o{option}" for option in options),
+        ),
         *("-p", str(address.port or 22), "-l", repository.credentials.user or address.username),
         *("-s", "--", address.hostname, "sftp"),
     )

@@ -40,19 +40,22 @@ _SUMMARIES = {
 # opening it, and a network error must never be mistaken for damage.
 _PATTERNS = {
     Failure.FULL: r"no space left|insufficient storage|\(507\)|quota ?exceeded|exceeds? .*quota"
-    r"|storage ?full|minimum free (disk|drive)|no (more )?(free|writable) (space|volumes)",
+    r"|storage ?full|minimum free (disk|drive)|no (more )?(free|writable) (space|volumes)"
+    # SFTP has no status code for a full disk.
+    r"|Write: sftp: .*SSH_FX_FAILURE",
     Failure.DENIED: r"access ?denied|permission denied|forbidden|unauthorized|\(40[13]\)|x509:"
     r"|access key id|signature ?(we calculated|does ?not ?match)|host key verification failed",
     Failure.LOCKED: r"repository is already locked",
     Failure.UNREACHABLE: r"connection (refused|reset|closed|lost|timed out)|no such host|dial tcp"
-    r"|no route to host|is unreachable|timeout|could not resolve|broken pipe|\(50[234]\)"
+    r"|no route to host|is unreachable|timeout|could not resolve|broken pipe|\(5\d\d\)"
+    r"|internal (server )?error|reduce your request rate|too many requests"
     r"|service unavailable|bad gateway|ssh command exited|unable to start the sftp|\": EOF",
     Failure.WRONG_PASSWORD: r"wrong password or no key found",
     Failure.MISSING: r"repository does not exist"
     r"|unable to open config file.*(not exist|no such file|not found)",
     Failure.DAMAGED: r"ciphertext verification failed|invalid data returned|wrong data returned"
     r"|hash does not match|not found in (repository|index)|no matching id|unknown blob"
-    r"|(<|\b)(data|index|snapshot)/[0-9a-f]+>.*(not exist|too short|range)"
+    r"|(<|\b)(data|index|snapshot)/[0-9a-f]+>.*(not exist|too short|range|EOF)"
     r"|(ReadFull|ReadAt|StreamPack).*(EOF|not exist)|decompressing blob|repository contains errors",
 }
 

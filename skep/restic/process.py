@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -48,11 +49,9 @@ class Limits(NamedTuple):
 class ResticProcess:
     """A running restic command. Use `start_process` to create one."""
 
-    def __init__(
-        self, child: asyncio.subprocess.Process, secrets: Sequence[str], limits: Limits
-    ) -> None:
+    def __init__(self, child: asyncio.subprocess.Process, backend: Backend, limits: Limits) -> None:
         self._child = child
-        self._secrets = secrets
+        self._backend = backend
         self._limits = limits
         self._lines: deque[str] = deque(maxlen=LINES_LIMIT)
         self._retried_since: dict[str, float] = {}
@@ -98,6 +97,9 @@ class ResticProcess:
             raise ResticError(Failure.INCOMPLETE, self._unreadable)
         # Unlike later versions, 0.14 counts files that are deleted during a backup as unreadable.
         if code != 0 and not (code == _EXIT_INCOMPLETE and self._has_vanished_files):
+            if self._backend.ssh_log is not None:
+                for line in self._backend.ssh_log.read(READ_BYTES).strip().splitlines():
+                    self._lines.append(self._sanitize(line))
             raise classify(*self._lines, f"exit code {code}")
 
     async def finish(self) -> str:
@@ -125,6 +127,8 @@ class ResticProcess:
         assert self._child.stdin is not None
         self._child.stdin.close()
         self._errors.cancel()
+        with contextlib.suppress(OSError):
+            await asyncio.wait_for(self._child.stdin.wait_closed(), INTERRUPT_GRACE_S)
         await asyncio.wait((self._errors, self._watchdog))
 
     async def _drain(self) -> None:
@@ -153,15 +157,22 @@ class ResticProcess:
         assert self._child.stderr is not None
         while not self._child.stderr.at_eof():
             try:
-                line = (await self._child.stderr.readline()).decode(errors="replace").strip()
+                line = self._sanitize(await self._child.stderr.readline())
             except ValueError:
                 line = "error: a message is too long"
-            for secret in self._secrets:
-                line = line.replace(secret, "[redacted]")
-            if len(line) > LINE_LIMIT:
-                line = f"{line[: LINE_LIMIT // 2]}...{line[-LINE_LIMIT // 2 :]}"
             if line:
-                self._record("".join(char if char.isprintable() else "?" for char in line))
+                self._record(line)
+
+    def _sanitize(self, data: bytes) -> str:
+        line = data.decode(errors="replace").strip()
+        if line.startswith('{"message_type":"exit_error"'):
+            with contextlib.suppress(ValueError, KeyError, RecursionError):
+                line = str(json.loads(line)["message"]).partition("\n")[0]
+        for secret in self._backend.secrets:
+            line = line.replace(secret, "[redacted]")
+        if len(line) > LINE_LIMIT:
+            line = f"{line[: LINE_LIMIT // 2]}...{line[-LINE_LIMIT // 2 :]}"
+        return "".join(char if char.isprintable() else "?" for char in line)
 
     def _record(self, line: str) -> None:
         if line.startswith(_UNREADABLE):
@@ -181,7 +192,8 @@ class ResticProcess:
         error = classify(line)
         is_permanent = error.failure in (Failure.FULL, Failure.DENIED, Failure.DAMAGED)
         limit_s = self._limits.retry_s
-        if is_permanent or "<config/" in request:
+        # An early end of file can also be a dropped connection.
+        if (is_permanent and "EOF" not in line) or "<config/" in request:
             limit_s = self._limits.connect_s
         is_overdue = now - self._retried_since.setdefault(request, now) >= limit_s
         # A backup is complete even if its credentials cannot remove the lock.
@@ -225,7 +237,7 @@ async def start_process(
         start_new_session=True,
         limit=READ_BYTES,
     )
-    process = ResticProcess(child, backend.secrets, limits)
+    process = ResticProcess(child, backend, limits)
     try:
         _prefer_for_oom_kill(child.pid)
         yield process

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import Repository
@@ -32,7 +33,7 @@ IMPATIENT = Limits(retry_s=1.0, connect_s=1.0)
 
 def assert_fails(failure: Failure, call: Coroutine[Any, Any, object]) -> None:
     with pytest.raises(ResticError) as raised:
-        asyncio.run(call)
+        uvloop.run(call)
     assert raised.value.failure is failure, raised.value
     assert PASSWORD not in str(raised.value)
 
@@ -57,7 +58,8 @@ def test_life_cycle(repository: Repository, s3: S3Server) -> None:
         assert (snapshot.id, snapshot.paths, snapshot.tags) == (second, ("/dump",), ("run",))
         await restic.check()
 
-    asyncio.run(body())
+    # Managers use uvloop.
+    uvloop.run(body())
     assert max(path.stat().st_size for path in s3.directory.rglob("*")) < len(DATA) / 10
     assert_fails(Failure.DAMAGED, restic.read_back(first))
 
@@ -121,6 +123,8 @@ def test_damaged_packs_are_reported(repository: Repository, s3: S3Server, tmp_pa
         pack.write_bytes(content[:50] + bytes((content[50] ^ 1,)) + content[51:])
         assert_fails(Failure.DAMAGED, restic.read_back(snapshot_id))
         assert_fails(Failure.DAMAGED, restic.check())
+        pack.write_bytes(content[:10])
+        assert_fails(Failure.DAMAGED, restic.read_back(snapshot_id))
         pack.unlink()
         assert_fails(Failure.DAMAGED, restic.read_back(snapshot_id))
         pack.write_bytes(content)

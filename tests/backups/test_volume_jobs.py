@@ -237,8 +237,9 @@ def test_restic_is_confined_without_its_key_and_stops_with_the_job(tmp_path: Pat
         root = find_restic(operation_id)[0] / "root"
         assert not any((root / path).exists() for path in ("proc", "var", "run", "etc/shadow"))
         assert not any(os.access(root / path, os.W_OK) for path in (".", "data", "usr"))
-        [known_hosts] = root.glob("tmp/*/file")
-        assert "PRIVATE" not in known_hosts.read_text()
+        shared_files = "".join(path.read_text() for path in root.glob("tmp/*/file"))
+        assert "ssh-ed25519" in shared_files
+        assert "PRIVATE" not in shared_files
         saving.cancel()
         await asyncio.wait((saving,))
         await asyncio.to_thread(eventually, lambda: not find_restic(operation_id), 60.0)
