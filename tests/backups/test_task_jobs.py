@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -87,6 +88,12 @@ def test_dumps_of_a_container(
         async with bench(tmp_path, docker) as harness:
             await harness.run("t1", "sleep", "1000")
             await check_dumps(Jobs(harness.engine, repository, mock.Mock()), s3, "/tmp/file")
+            # The command is faster than restic, and its output must not pile up in the agent.
+            before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+            jobs = Jobs(harness.engine, repository, mock.Mock())
+            snapshot_id = await jobs.run(SAVE, "dd if=/dev/zero bs=1M count=400")
+            await jobs.run(LOAD, f"test $(wc -c) = {400 << 20}", snapshot_id=snapshot_id)
+            assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib < 50_000
 
     asyncio.run(body())
 

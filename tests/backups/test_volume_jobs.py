@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import mmap
 import os
+import shutil
 import struct
 import subprocess
 import sys
@@ -27,6 +29,7 @@ from tests.support.local_cluster import eventually
 from tests.support.s3 import S3Server
 
 NOBODY = 65534
+EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, 2
 ORDINARY_FILES = r"""
 mkdir -p empty deep/er read-only .skep-restore
 head -c 2000000 /dev/urandom >deep/er/file
@@ -128,6 +131,8 @@ def test_missing_or_redirected_volume_is_never_saved(node: Node, tmp_path: Path)
     ):
         with pytest.raises(Rejected, match=r"does not exist|may not be mounted"):
             node.save(**fields)
+    with pytest.raises(Rejected, match="mount its file system"):
+        node.run(BackupAction.STAGE, driver_options=pairs({"device": f"{tmp_path}/missing"}))
     (node.shared / "volumes").mkdir()
     (node.shared / "volumes/files").symlink_to(tmp_path)
     with pytest.raises(Rejected, match="Not a directory"):
@@ -168,6 +173,32 @@ def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
         node.restore(snapshot_id)
     with pytest.raises(Rejected, match="no files are staged"):
         node.run(BackupAction.SWAP)
+
+
+@one_version
+def test_each_step_survives_a_power_cut(node: Node, tmp_path: Path) -> None:
+    node.shell("head -c 2000000 /dev/urandom >file")
+    saved, snapshot_id = describe_tree(node.volume), node.save()
+    image = str(tmp_path / "image")
+    subprocess.run(("mkfs.ext4", "-q", image, "16M"), check=True)
+    with mounted(node.volume.parent, image):
+        (node.volume / "current").mkdir(parents=True)
+        current = describe_tree(node.volume)
+    for action, expected in (
+        (BackupAction.STAGE, current),
+        (BackupAction.SWAP, saved),
+        (BackupAction.REVERT, current),
+    ):
+        with mounted(node.volume.parent, image) as disk:
+            node.run(action, snapshot_id=snapshot_id)
+            assert disk.is_mount()
+            fd = os.open(disk, os.O_RDONLY)
+            fcntl.ioctl(fd, EXT4_IOC_SHUTDOWN, struct.pack("I", WITHOUT_FLUSH))
+            os.close(fd)
+        # Another mount namespace may still hold the failed file system.
+        image = shutil.copy(image, f"{image}.next")
+        with mounted(node.volume.parent, image):
+            assert describe_tree(node.volume) == expected
 
 
 def test_writes_through_mmap_are_saved(node: Node) -> None:

@@ -35,6 +35,8 @@ from skep.worker.storage.core.entering import path_below
 STOP_GRACE_S = 20.0
 LOCK_TIMEOUT_S = 3 * STOP_GRACE_S
 MOUNT_TIMEOUT_S = 120.0
+# A file server can block a system call forever. Deleting a large tree also blocks for a long time.
+BLOCKED_LIMIT_S = 3600.0
 _LOCK_RETRY_S = 0.05
 
 
@@ -63,7 +65,7 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
     if os.geteuid() == 0:
         mounts.enter_namespace()
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    threading.Thread(target=_stop_with_agent, daemon=True).start()
+    threading.Thread(target=_supervise, args=(threading.get_ident(),), daemon=True).start()
     _lock(stack, state)
     if os.geteuid() != 0 and job.repository is not None:
         # Here, the next job removes what a killed job leaves behind.
@@ -90,8 +92,15 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
     return BackupResult()
 
 
-def _stop_with_agent() -> None:
-    select.select((0,), (), ())
+def _supervise(thread_id: int) -> None:
+    """Stop this process when stdin is closed, or when the given thread remains blocked."""
+    clock, cpu_ns = time.pthread_getcpuclockid(thread_id), 0
+    while not select.select((0,), (), (), BLOCKED_LIMIT_S)[0]:
+        previous_ns, cpu_ns = cpu_ns, time.clock_gettime_ns(clock)
+        if cpu_ns == previous_ns:
+            response = HelperResponse(problem="its file system is not responding")
+            os.write(1, msgspec.json.encode(response))
+            os.killpg(0, signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGINT)
     time.sleep(STOP_GRACE_S)
     os.killpg(0, signal.SIGKILL)
@@ -120,6 +129,8 @@ def _open_workspace(stack: contextlib.ExitStack, request: HelperRequest) -> Work
         is_bind = source.type == "none" or {"bind", "rbind"} & set(source.options.split(","))
         path = Path(source.device if is_bind else _mount(location)).resolve()
         root = path.parent
+    if location.is_external and request.job.action is BackupAction.STAGE and not path.exists():
+        raise Rejected(f"{path} does not exist; mount its file system, or create the directory")
     mount_points = mounts.list_mounts()
     nested = next((point for point in mount_points if path in point.parents), None)
     if nested and request.job.action in (BackupAction.SAVE_FILES, BackupAction.STAGE):
