@@ -29,12 +29,15 @@ LAZY_MUTATIONS: Mapping[str, str] = {
     "MoveVolumes": "skep.manager.moves.core.api",
     "CancelVolumeMove": "skep.manager.moves.core.api",
     "RemoveOldCopy": "skep.manager.moves.core.api",
+    "RunBackup": "skep.manager.backups.api",
+    "RemoveBackup": "skep.manager.backups.api",
 }
 """Writes, with the same signatures as `skep.manager.control.service.MUTATIONS`."""
 
 LAZY_READS: Mapping[str, str] = {
     "ListVolumeMoves": "skep.manager.moves.reads",
     "PlanDrain": "skep.manager.moves.reads",
+    "ListBackups": "skep.manager.backups.api",
 }
 """Reads: `(context, request) -> response`, optionally async. They honor `allow_stale`."""
 

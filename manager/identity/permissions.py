@@ -32,7 +32,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "GetCluster ListNodes GetNode GetService ListServices ListRevisions GetTask ListTasks "
             "GetStack ListStacks ListStackRevisions GetNetwork ListNetworks DiagnoseNetwork "
             "GetConfig ListConfigs GetSecret ListSecrets ListRegistries GetVolume ListVolumes "
-            "ListImages GetHistory GetOneOff ListOneOffs "
+            "ListImages GetHistory GetOneOff ListOneOffs ListBackups "
             "GetStorage ListManagers "
             "Watch Show",
         ),
@@ -44,7 +44,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             DEPLOYERS,
             SMALL,
             "RollbackService RemoveService RemoveTask RestartTask RunJob PauseJob RemoveStack "
-            "StopStack StartStack RestartStack OverrideBudget "
+            "StopStack StartStack RestartStack OverrideBudget RunBackup RemoveBackup "
             "RemoveNetwork RemoveConfig RemoveSecret RemoveVolume "
             "RenewVolume SetRegistry RemoveRegistry RemoveImage",
         ),

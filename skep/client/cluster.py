@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,7 @@ from skep.domain.rows.objects import ProcessUse, Task
 from skep.runtime.env import Clock
 
 if TYPE_CHECKING:
+    from skep.client.backups import Backups
     from skep.explain.changes import Change
 
 # Long enough to survive an election and one or two dead managers, short enough for interactive use.
@@ -137,6 +139,13 @@ class Cluster:
         self.users = Users(caller)
         self.budgets = Budgets(caller)
         self.autolock = Autolock(caller)
+
+    @cached_property
+    def backups(self) -> Backups:
+        """Operations on backups."""
+        from skep.client.backups import Backups
+
+        return Backups(self._caller)
 
     async def __aenter__(self) -> Cluster:
         return self

@@ -27,6 +27,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from skep.client import (
     attachment,
     autolock,
+    backups,
     budgets,
     cluster,
     execution,
@@ -369,6 +370,15 @@ class Volumes(Blocking[files.Volumes]):
     renew = blocking(files.Volumes.renew)
 
 
+class Backups(Blocking[backups.Backups]):
+    """Operations on backups. A series holds the backups of one copy of a volume."""
+
+    list = blocking(backups.Backups.list)
+    start = blocking(backups.Backups.start)
+    wait = blocking(backups.Backups.wait)
+    remove = blocking(backups.Backups.remove)
+
+
 class History(Blocking[history.History]):
     """Historical metrics: the last hour at 5-second resolution, and 14 days at 15-minute
     resolution.
@@ -475,6 +485,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.registries = Registries(inner.registries, loop)
         self.moves = Moves(inner.moves, loop)
         self.volumes = Volumes(inner.volumes, loop)
+        self.backups = Backups(inner.backups, loop)
         self.images = Images(inner.images, loop)
         self.history = History(inner.history, loop)
         self.users = Users(inner.users, loop)

@@ -8,6 +8,7 @@ from functools import cached_property
 from skep.domain.claims import hosts_of
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import (
     Config,
@@ -51,6 +52,11 @@ class Owners:
                 return row.name
             case Config() | Secret() | Volume():
                 return row.stack
+            case BackupSeries() | Backup():
+                series = (
+                    self._view.get(BackupSeries, row.series_id) if isinstance(row, Backup) else row
+                )
+                return series.stack if series is not None and series.volume else None
             case Image():
                 return stack_of(row.name)
             case Registry():

@@ -15,6 +15,7 @@ from typing import Any
 from skep.domain.base import NetworkId, RegistryId, ServiceId, StackId, VolumeId
 from skep.domain.checks.files import registry_name
 from skep.domain.identity import Caller
+from skep.domain.messages.catalog import RunBackupRequest
 from skep.domain.messages.control import (
     CreateNetworkRequest,
     CreateServiceRequest,
@@ -25,6 +26,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.messages.files import CreateVolumeRequest, SetRegistryRequest
+from skep.domain.rows.backups import Backup
 from skep.domain.rows.images import Image, builtin_images
 from skep.domain.rows.objects import (
     Config,
@@ -183,6 +185,11 @@ def _removed_image(view: View, request: RemoveRequest) -> Iterator[Object]:
     yield find(view, Image, request.ref)
 
 
+def _backed_up(view: View, request: RunBackupRequest) -> Iterable[Object]:
+    row = view.named(Volume, request.ref) or view.named(Service, request.ref)
+    return _stacks(request.ref) if row is None else (row,)
+
+
 def _cluster(view: View, request: object) -> Iterable[Object]:
     raise CallError(Code.PERMISSION_DENIED, "only admins may change the cluster, nodes or users")
 
@@ -232,6 +239,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "CreateVolume": _new_volume,
         "RemoveVolume": _by_ref(Volume),
         "RenewVolume": _by_ref(Volume),
+        "RunBackup": _backed_up,
+        "RemoveBackup": _by_ref(Backup),
         "RemoveImage": _removed_image,
         "UpdateNode": _cluster,
         "MoveVolumes": _cluster,

@@ -35,6 +35,11 @@ def ensure_recovery_key(tx: Transaction, entropy: bytes) -> BackupSettings:
     return settings
 
 
+def is_cluster_repository(path: str) -> bool:
+    """Return whether a path is `cluster`, or a successor of a corrupt one such as `cluster-2`."""
+    return path.partition("-")[0] == CLUSTER_REPOSITORY
+
+
 def derive_password(recovery_key: str, path: str) -> str:
     """Return the password of the repository at `path`.
 
@@ -42,6 +47,6 @@ def derive_password(recovery_key: str, path: str) -> str:
     its path in hex, so that a worker cannot derive one password from another.
     """
     assert recovery_key
-    if path == CLUSTER_REPOSITORY:
+    if is_cluster_repository(path):
         return recovery_key
     return hmac.digest(recovery_key.encode(), path.encode(), "sha256").hex()

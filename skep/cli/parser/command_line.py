@@ -62,6 +62,7 @@ _TOP_LEVEL_COMMANDS = (
     ("image", "", "storage.image", "manage images in the built-in registry"),
     ("registry", "", "storage.registry", "manage registry credentials"),
     ("volume", "", "storage.volume", "manage volumes"),
+    ("backup", "", "backups.backup", "manage scheduled backups"),
     ("storage", "", "storage.storage", "manage the built-in storage for shared volumes"),
     ("ps", "service.ps_anywhere", "service.ps", "list tasks"),
     ("scale", "service.scale", "service.scale", "scale one or more services"),

@@ -9,7 +9,7 @@ GROUPS = (
     ),
     (
         "workload commands",
-        "stack service job runs image network ingress config secret volume registry storage",
+        "stack service job runs image network ingress config secret volume backup registry storage",
     ),
     (
         "cluster commands",

@@ -14,6 +14,9 @@ SETTINGS_ID = "backups"
 CLUSTER_REPOSITORY = "cluster"
 """The path of the repository that holds the cluster's database and built-in images."""
 
+CLUSTER_SERIES = "cluster"
+"""The ID of the series that saves the cluster's database and built-in images."""
+
 
 class BackupSettings(Object, frozen=True, kw_only=True):
     """The singleton row with cluster-wide settings. It is created on first use."""
@@ -89,6 +92,23 @@ class RepositoryLocation(Struct, frozen=True, kw_only=True):
     """For `NODES_DESTINATION`, the node that stores the repository."""
 
 
+class BackupRun(Struct, frozen=True, kw_only=True):
+    """A backup in progress, with everything that a new leader must undo."""
+
+    id: str
+    started_at_ns: int
+    hook_services: tuple[str, ...] = ()
+    """The services in which the `after` command still has to run."""
+
+
+class BackupGarbage(Struct, frozen=True, kw_only=True):
+    """A pending cleanup of a repository."""
+
+    repository: RepositoryLocation
+    snapshot_ids: tuple[str, ...] = ()
+    """The snapshots of removed backups."""
+
+
 class BackupSeries(Object, frozen=True, kw_only=True):
     """The backup state of one copy of a volume, or of the cluster. It outlives the volume."""
 
@@ -101,6 +121,48 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """The slot of `service` that uses this copy, or 0 if all nodes share the volume."""
     repository: RepositoryLocation | None = None
     """The repository that receives the next backup."""
+    abandoned: tuple[RepositoryLocation, ...] = ()
+    """Corrupt repositories, which never receive another backup."""
+    service_stack: str = ""
+    """The stack of `service`. It differs from `stack` if the volume is external."""
+    node_id: NodeId | None = None
+    """The node that has the copy. Absent if the volume is shared or the copy was lost."""
+    node_name: str = ""
+    is_lost: bool = False
+    """Whether the copy was lost with its node or cluster, and has not been restored."""
+    policy: BackupPolicy | None = None
+    """The effective policy. Absent if no service uses the copy anymore."""
+    applied_policy: BackupPolicy | None = None
+    """The policy of the latest run, which determines retention."""
+    next_at_ns: int = 0
+    """The next time in the schedule. In all times of a series, 0 means none."""
+    due_at_ns: int = 0
+    """When the pending scheduled run or its retry may start."""
+    overdue_at_ns: int = 0
+    """The deadline for the earliest scheduled backup that has not succeeded."""
+    requested_at_ns: int = 0
+    """When a user requested the pending run."""
+    run: BackupRun | None = None
+    attempted_at_ns: int = 0
+    """When the latest finished run started."""
+    failures: int = 0
+    """The number of consecutive failed or interrupted attempts at the pending run."""
+    error: str = ""
+    """Why the latest run failed. It never contains task output or credentials."""
+    error_detail: str = ""
+    """The output of the failed command. Only admins and the stack's deployers receive it."""
+    checked_at_ns: int = 0
+    """When all backups were last read."""
+    damaged_at_ns: int = 0
+    """When corruption was last found."""
+    garbage: tuple[BackupGarbage, ...] = ()
+    cleanup_error: str = ""
+    """Why `garbage` could not be deleted."""
+
+    @property
+    def title(self) -> str:
+        """A name for messages, such as "shop_data on w1"."""
+        return " on ".join(filter(None, (self.volume, self.node_name))) or "the cluster"
 
 
 class Backup(Object, frozen=True, kw_only=True):
@@ -119,3 +181,38 @@ class Backup(Object, frozen=True, kw_only=True):
     """Whether a running task could write to the files while they were read."""
     is_damaged: bool = False
     """Whether a later read found missing or corrupt data."""
+    is_pinned: bool = False
+    """Whether retention skips this backup, because the volume was lost or recreated after it."""
+    image_snapshot_ids: tuple[str, ...] = ()
+    """For the cluster, the snapshots of the built-in images, which its backups share."""
+
+
+class BackupHealth(Struct, frozen=True, kw_only=True):
+    """The health of a series."""
+
+    series_id: str
+    volume: str = ""
+    """The volume's name, or "" for the cluster's database and images."""
+    stack: str = ""
+    service: str = ""
+    slot: int = 0
+    node_id: NodeId | None = None
+    is_scheduled: bool = False
+    last_good_at_ns: int | None = None
+    """When the latest undamaged backup started."""
+    is_failed: bool = False
+    """Whether the latest run or cleanup failed."""
+    is_overdue: bool = False
+    is_damaged: bool = False
+    """Whether corruption was found, and no good backup has been made since."""
+    reason: str = ""
+    """A description of all problems, without task output or credentials."""
+
+
+class UncoveredData(Struct, frozen=True, kw_only=True):
+    """A volume or bind mount that no backup schedule covers."""
+
+    name: str
+    reason: str
+    stack: str = ""
+    service: str = ""

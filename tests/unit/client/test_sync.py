@@ -12,6 +12,7 @@ import threading
 import typing
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from functools import cached_property
 
 import pytest
 
@@ -21,6 +22,7 @@ from skep.client import (
     NotFound,
     attachment,
     autolock,
+    backups,
     budgets,
     execution,
     forwarding,
@@ -55,6 +57,7 @@ PAIRS = [
     (objects.Nodes, sync.Nodes),
     (objects.Services, sync.Services),
     (objects.Tasks, sync.Tasks),
+    (backups.Backups, sync.Backups),
     (jobs.Jobs, sync.Jobs),
     (stacks.Stacks, sync.Stacks),
     (objects.Networks, sync.Networks),
@@ -185,6 +188,9 @@ def test_blocking_client_exposes_manager_address(cluster: InProcessCluster) -> N
 def test_both_clients_have_the_same_resources(cluster: InProcessCluster) -> None:
     inner = async_client.connect(ADDRESSES, env=cluster.env)
     with connected(cluster) as sdk:
+        for name, member in vars(type(inner)).items():
+            if isinstance(member, cached_property):
+                getattr(inner, name)
         async_parts = {name: type(part) for name, part in vars(inner).items() if name[0] != "_"}
         blocking = {name: type(part) for name, part in vars(sdk).items() if name[0] != "_"}
         assert {name: dict(PAIRS)[kind] for name, kind in async_parts.items()} == blocking

@@ -81,7 +81,15 @@ from tests.unit.manager.control.whole_api import (
 from tests.unit.manager.dockerapi.test_service import CONFIG
 from tests.unit.manager.fake_raft import FakeRaft
 from tests.unit.manager.images.test_digests import Nodes
-from tests.unit.manager.server.test_deployers import CREATED, IMAGE, attempts, refs, with_request_id
+from tests.unit.manager.server.test_deployers import (
+    BACKUP,
+    CREATED,
+    IMAGE,
+    SERIES,
+    attempts,
+    refs,
+    with_request_id,
+)
 
 CONTROL = "skep.v1.Control/"
 GUESS, OTHER_VALUE = "1234", "another canary"
@@ -268,7 +276,7 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         await manager.store.update(lambda tx: tx.update(user))
         # Responses that are cached for an admin must not reach the user.
         act_as(Role.ADMIN, "root")
-        await manager.create(IMAGE)
+        await manager.create(IMAGE, replace(SERIES, error_detail=value), BACKUP)
         network = NetworkSpec(name="bank_net", labels=((STACK_LABEL, "bank"),))
         await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
         await manager.call("Watch", WatchRequest(from_version=0))
@@ -305,7 +313,7 @@ def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None
 
 def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
-    calls += " GetHistory Watch Logs Show Calls"
+    calls += " GetHistory Watch Logs Show Calls ListBackups"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
         *(f"Control/{name}" for name in calls.split()),
         *(f"Execution/{name}" for name in ("Exec", "Observe", "Volume")),

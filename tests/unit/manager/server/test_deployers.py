@@ -12,6 +12,7 @@ from skep.api import codec
 from skep.api.methods import METHODS
 from skep.domain.base import Struct, replace
 from skep.domain.identity import Role
+from skep.domain.messages.catalog import RunBackupRequest
 from skep.domain.messages.control import (
     CreateNetworkRequest,
     CreateServiceRequest,
@@ -51,6 +52,7 @@ from skep.domain.messages.logs import LogsRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.tables import ShowRequest
+from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import LostVolume, Service, Volume
 from skep.domain.rows.users import UserRole
@@ -83,6 +85,15 @@ JOB = ServiceSpec(
     schedule=Schedule(cron="0 0 1 1 *"),
 )
 IMAGE = Image(id=f"bank/web@sha256:{'0' * 64}", name="bank/web", digest=f"sha256:{'0' * 64}")
+SERIES = BackupSeries(id="bank-series", volume="bank_data", stack="bank", service_stack="bank")
+BACKUP = Backup(
+    id="bank-backup",
+    series_id=SERIES.id,
+    kind=BackupKind.FILES,
+    repository=RepositoryLocation(destination="nodes", path="volumes/bank"),
+    snapshot_id="0" * 64,
+    taken_at_ns=1,
+)
 BANK = StackSpec(name="bank", services=(WEB, JOB), networks=(NetworkSpec(name="bank_net"),))
 
 
@@ -116,6 +127,7 @@ def refs(task: str) -> dict[str, str]:
         "Secret": "bank_key",
         "Volume": "bank_data",
         "Registry": "bank@r.io",
+        "Backup": BACKUP.id,
         "Task": task,
         "Image": IMAGE.id,
     }
@@ -160,6 +172,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "StartOneOff": StartOneOffRequest(
                     request_id="", ref="bank_web", spec=OneOffSpec(command=("id",))
                 ),
+                "RunBackup": RunBackupRequest(request_id="", ref="bank"),
                 "RunJob": RunJobRequest(request_id="", ref="bank_job"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", is_paused=True),
                 "StopStack": StackServicesRequest(request_id="", ref="bank"),
@@ -237,6 +250,8 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             (volume,) = tables.all(Volume)
             await stage.node.store.update(lambda tx: tx.update(replace(volume, lost=(lost,))))
             await stage.node.store.update(lambda tx: tx.create(IMAGE))
+            await stage.node.store.update(lambda tx: tx.create(BACKUP))
+            await stage.node.store.update(lambda tx: tx.create(SERIES))
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
             task = next(iter(tables.tasks_of_service(service.id)))
             requests = attempts(task.id, service.version)

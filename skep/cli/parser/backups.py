@@ -1,0 +1,44 @@
+"""Flags for `skep backup`."""
+
+from __future__ import annotations
+
+from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
+from skep.cli.parser.options import Subparsers, command, listing, stale, target
+
+
+class BackupListOptions(ClusterOptions, ListOptions, StaleOptions):
+    """Options for `skep backup ls` and `skep backup status`."""
+
+    name: str
+
+
+class BackupRunOptions(ClusterOptions):
+    """Options for `skep backup run`."""
+
+    name: str
+    check: bool
+    detach: bool
+
+
+class BackupRemoveOptions(ClusterOptions):
+    """Options for `skep backup rm`."""
+
+    refs: list[str]
+    force: bool
+
+
+def backup(backup: Subparsers) -> None:
+    """Add the commands of `skep backup`."""
+    flags = listing, target, stale
+    ls = command(backup, "ls", "backups.ls", BackupListOptions, "list backups", *flags)
+    text = "show each volume's backup schedule and problems"
+    status = command(backup, "status", "backups.status", BackupListOptions, text, *flags)
+    run = command(backup, "run", "backups.run", BackupRunOptions, "back up volumes now", target)
+    for parser in (ls, status, run):
+        text = "a volume, service or stack, or 'cluster' (default: all)"
+        parser.argument("name", "NAME", text, nargs="?", default="")
+    run.switch("--check", "also read all earlier backups, to detect corruption")
+    run.switch("-d --detach", "exit immediately instead of waiting")
+    rm = command(backup, "rm", "backups.rm", BackupRemoveOptions, "delete backups", target)
+    rm.refs("ID")
+    rm.switch("-f --force", "do not prompt for confirmation")

@@ -1,0 +1,45 @@
+"""Requests and responses for listing and starting backups."""
+
+from __future__ import annotations
+
+from skep.domain.base import Struct
+from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries, UncoveredData
+
+
+class ListBackupsRequest(Struct, frozen=True, kw_only=True):
+    """Lists the backups of the caller's stacks."""
+
+    ref: str = ""
+    """The name of a volume, service or stack, which may have been removed, or "cluster"."""
+    status_only: bool = False
+    """Omit `backups` and `uncovered` from the response."""
+    allow_stale: bool = False
+
+
+class ListBackupsResponse(Struct, frozen=True, kw_only=True):
+    """The catalog of backups."""
+
+    series: tuple[BackupSeries, ...] = ()
+    health: tuple[BackupHealth, ...] = ()
+    """The health of each series, in the same order."""
+    backups: tuple[Backup, ...] = ()
+    """The backups, latest first."""
+    uncovered: tuple[UncoveredData, ...] = ()
+    is_paused: bool = False
+
+
+class RunBackupRequest(Struct, frozen=True, kw_only=True):
+    """Starts backups now."""
+
+    request_id: str
+    ref: str = ""
+    """The name of a volume, service or stack, or "cluster". Defaults to the caller's volumes."""
+    check: bool = False
+    """Also read all earlier backups, to detect corruption."""
+
+
+class RunBackupResponse(Struct, frozen=True, kw_only=True):
+    """The requested backups. Each is finished when `attempted_at_ns` reaches `requested_at_ns`."""
+
+    series_ids: tuple[str, ...]
+    requested_at_ns: int
