@@ -96,8 +96,29 @@ class Caller:
         Raises:
             ClientError: The request was rejected, or the deadline passed.
         """
-        data = _encode_request(request)
         attempts = _Attempts(self, deadline_s)
+        return await self._call(service, method, request, response_type, attempts)
+
+    async def call_slow(
+        self, method: str, request: Struct, response_type: type[R], *, deadline_s: float
+    ) -> R:
+        """Like `call`, for a method that waits for an external server. One attempt may take all
+        of `deadline_s`.
+        """
+        # Select a responsive manager first, because a hung one would consume the deadline.
+        await self.call("GetCluster", GetClusterRequest(), GetClusterResponse)
+        attempts = _Attempts(self, deadline_s, limit_s=deadline_s)
+        return await self._call(SERVICE, method, request, response_type, attempts)
+
+    async def _call(
+        self,
+        service: str,
+        method: str,
+        request: Struct,
+        response_type: type[R],
+        attempts: _Attempts,
+    ) -> R:
+        data = _encode_request(request)
         while True:
             limit_s = await attempts.next()
             address = self.current
@@ -181,7 +202,10 @@ class ResourceClient:
 class _Attempts:
     """Retry state for one call. Each manager is tried once before backoff starts."""
 
-    def __init__(self, caller: Caller, deadline_s: float | None) -> None:
+    def __init__(
+        self, caller: Caller, deadline_s: float | None, limit_s: float | None = None
+    ) -> None:
+        self._limit_s = limit_s or ATTEMPT_LIMIT_S
         self._caller = caller
         self._budget_s = caller.deadline_s if deadline_s is None else deadline_s
         self._deadline = caller.clock.now() + self._budget_s
@@ -206,7 +230,7 @@ class _Attempts:
         remaining_s = self._deadline - self._caller.clock.now()
         if remaining_s <= 0:
             raise self._timeout_error()
-        return min(remaining_s, ATTEMPT_LIMIT_S)
+        return min(remaining_s, self._limit_s)
 
     def record_failure(self, address: str, error: CallError) -> None:
         """Record a retryable failure. Any other failure is raised as ClientError."""
