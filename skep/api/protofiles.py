@@ -246,7 +246,9 @@ def parse_field_numbers(text: str) -> dict[tuple[str, int], str]:
         elif match := re.fullmatch(r"  reserved (.+);", line):
             definitions.update({(kind, int(number)): _REMOVED for number in match[1].split(",")})
         elif match := re.fullmatch(r"  rpc (\w+)\((.+)\) returns \((.+)\);", line):
-            definitions.update({(match[1], group): f"{match[group]} message" for group in (2, 3)})
+            definitions.update(
+                {(f"rpc {match[1]}", group): f"{match[group]} message" for group in (2, 3)}
+            )
     return definitions
 
 
