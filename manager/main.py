@@ -31,6 +31,7 @@ from skep.domain.address import (
 )
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.checks.service import check_address_pools
+from skep.domain.identity import Role
 from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.errors import Fatal, Rejected
@@ -206,6 +207,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         history=ThreadedDatabase(Path(config.data_dir) / HISTORY_FILE),
         on_fatal=fatal,
     )
+    node.leader.node_links = partial(TcpTransport, LINK_FRAME_BYTES, credentials, Role.WORKER)
     node.components.authority = AcmeAuthority()
     node.components.manages_storage = True
     watch_ca(node.store, config.cluster_id, credentials)

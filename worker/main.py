@@ -227,7 +227,9 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         on_directive=on_directive,
         install=partial(start_installation, Path(config.data_dir, "upgrade")),
         volumes=volumes.start,
-        backups=LazyBackupJobs(env, engines, launcher).start,
+        backups=LazyBackupJobs(
+            env, engines, launcher, images.streams, storage_dir.with_name("backups")
+        ).start,
         tasks=TaskOperations(
             env,
             lambda: agent.tasks,

@@ -22,6 +22,7 @@ from skep.domain.messages.backups import (
 from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.manager.backups.store_jobs import authorize_job
 from skep.manager.rpc.errors import failed_precondition
 from skep.restic.errors import Failure
 from skep.runtime.env import Env
@@ -46,6 +47,11 @@ async def run_job(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupRe
             FAILED_PRECONDITION if it failed. Only the lines after the first can contain task
             output. If restic failed, the detail "failure" is the value of a `Failure`.
     """
+    async with authorize_job(execs, node_id, job) as authorized:
+        return await _run(execs, node_id, authorized)
+
+
+async def _run(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResult:
     sessions, node = execs.leader.dispatcher, execs.store.tables.get(Node, node_id)
     if sessions is None:
         raise CallError(Code.UNAVAILABLE, "this manager is not the leader")

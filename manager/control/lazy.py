@@ -29,6 +29,7 @@ LAZY_MUTATIONS: Mapping[str, str] = {
     "MoveVolumes": "skep.manager.moves.core.api",
     "CancelVolumeMove": "skep.manager.moves.core.api",
     "RemoveOldCopy": "skep.manager.moves.core.api",
+    "RemoveBackupDestination": "skep.manager.backups.core.destinations",
     "RunBackup": "skep.manager.backups.api",
     "RemoveBackup": "skep.manager.backups.api",
 }
@@ -37,11 +38,15 @@ LAZY_MUTATIONS: Mapping[str, str] = {
 LAZY_READS: Mapping[str, str] = {
     "ListVolumeMoves": "skep.manager.moves.reads",
     "PlanDrain": "skep.manager.moves.reads",
+    "ListBackupDestinations": "skep.manager.backups.adapters.destinations",
     "ListBackups": "skep.manager.backups.api",
 }
 """Reads: `(context, request) -> response`, optionally async. They honor `allow_stale`."""
 
-LAZY_CALLS: Mapping[str, str] = {}
+LAZY_CALLS: Mapping[str, str] = {
+    "SetBackupDestination": "skep.manager.backups.adapters.destinations",
+    "GetBackupUsage": "skep.manager.backups.adapters.destinations",
+}
 """Calls that perform I/O on the leader: `async (context, request) -> response`."""
 
 

@@ -54,6 +54,8 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "CreateService UpdateService DeployStack CreateNetwork UpdateNetwork "
             "CreateConfig CreateSecret CreateVolume StartOneOff",
         ),
+        (READERS, SMALL, "ListBackupDestinations"),
+        (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
         # A plan includes the stack's configs and secrets.
         (DEPLOYERS, BATCH, "PlanStack"),
         (

@@ -41,6 +41,7 @@ class LeaderClient:
     Attributes:
         dispatcher: The dispatcher, or None if this manager is not the leader.
         links: The transport between managers.
+        node_links: Creates a transport to the agents' peer ports.
         link_addresses: Each manager's address on `links`, by its control API address.
     """
 
@@ -54,6 +55,7 @@ class LeaderClient:
         self.managers: tuple[str, ...] = ()
         self.link_addresses: Mapping[str, str] = {}
         self.dispatcher = dispatcher
+        self.node_links: Callable[[], Transport] | None = None
         self.links: Transport | None = None
         self._env = env
         self._channels: dict[str, Channel] = {}

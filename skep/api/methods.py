@@ -29,6 +29,7 @@ from skep.domain.messages import (
     calls,
     catalog,
     control,
+    destinations,
     endpoints,
     execution,
     files,
@@ -117,6 +118,16 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "SetRegistry": Method(files.SetRegistryRequest, files.RegistryView),
         "ListRegistries": Method(files.ListRegistriesRequest, files.ListRegistriesResponse),
         "RemoveRegistry": Method(control.RemoveRequest, control.RemoveResponse),
+        "SetBackupDestination": Method(
+            destinations.SetBackupDestinationRequest, destinations.BackupDestinationView
+        ),
+        "ListBackupDestinations": Method(
+            destinations.ListBackupDestinationsRequest, destinations.ListBackupDestinationsResponse
+        ),
+        "RemoveBackupDestination": Method(control.RemoveRequest, control.RemoveResponse),
+        "GetBackupUsage": Method(
+            destinations.ListBackupDestinationsRequest, destinations.GetBackupUsageResponse
+        ),
         "RemoveImage": Method(control.RemoveRequest, control.RemoveResponse),
         "ListImages": Method(images.ListImagesRequest, images.ListImagesResponse),
         "GetVolume": Method(control.GetRequest, files.VolumeView),

@@ -41,6 +41,7 @@ from skep.runtime.env import Clock
 
 if TYPE_CHECKING:
     from skep.client.backups import Backups
+    from skep.client.destinations import BackupDestinations
     from skep.explain.changes import Change
 
 # Long enough to survive an election and one or two dead managers, short enough for interactive use.
@@ -146,6 +147,13 @@ class Cluster:
         from skep.client.backups import Backups
 
         return Backups(self._caller)
+
+    @cached_property
+    def backup_destinations(self) -> BackupDestinations:
+        """Operations on backup destinations."""
+        from skep.client.destinations import BackupDestinations
+
+        return BackupDestinations(self._caller)
 
     async def __aenter__(self) -> Cluster:
         return self

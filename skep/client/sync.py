@@ -30,6 +30,7 @@ from skep.client import (
     backups,
     budgets,
     cluster,
+    destinations,
     execution,
     forwarding,
     history,
@@ -335,6 +336,16 @@ class Secrets(Blocking[files.Secrets]):
     remove = blocking(files.Secrets.remove)
 
 
+class BackupDestinations(Blocking[destinations.BackupDestinations]):
+    """Operations on backup destinations. Only admins can change them."""
+
+    add = blocking(destinations.BackupDestinations.add)
+    update = blocking(destinations.BackupDestinations.update)
+    list = blocking(destinations.BackupDestinations.list)
+    usage = blocking(destinations.BackupDestinations.usage)
+    remove = blocking(destinations.BackupDestinations.remove)
+
+
 class Registries(Blocking[files.Registries]):
     """Operations on image registry credentials."""
 
@@ -482,6 +493,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.networks = Networks(inner.networks, loop)
         self.configs = Configs(inner.configs, loop)
         self.secrets = Secrets(inner.secrets, loop)
+        self.backup_destinations = BackupDestinations(inner.backup_destinations, loop)
         self.registries = Registries(inner.registries, loop)
         self.moves = Moves(inner.moves, loop)
         self.volumes = Volumes(inner.volumes, loop)

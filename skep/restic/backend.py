@@ -96,6 +96,24 @@ def open_backend(repository: Repository, url: str, root: str) -> Iterator[Backen
         yield Backend(arguments, environment, tuple(secrets), ssh_log)
 
 
+@contextlib.contextmanager
+def open_sftp_command(repository: Repository) -> Iterator[tuple[str, ...]]:
+    """Yield a command that runs an sftp script from stdin, with the SSH options of restic."""
+    endpoint, credentials = repository.endpoint, repository.credentials
+    assert endpoint is not None
+    address = urlsplit(endpoint.url)
+    with (
+        _share_file(f"{credentials.secret.strip()}\n", "") as key,
+        _share_file(f"{_HOST_ALIAS} {endpoint.host_key}\n", "") as known_hosts,
+    ):
+        options = (*_SSH_OPTIONS, f"UserKnownHostsFile={known_hosts}", f"User={credentials.user}")
+        yield (
+            *(find_executable("sftp", "openssh-client"), "-b", "-", "-F", "/dev/null", "-i", key),
+            *(f"-o{option}" for option in options),
+            *("-P", str(address.port or 22), "--", f"[{address.hostname}]"),
+        )
+
+
 def _ssh_command(
     repository: Repository, share: Callable[[str], str], log_path: str, *, is_confined: bool
 ) -> str:

@@ -40,6 +40,7 @@ LEFT_OUT = {
         "backups.md",
         "skep volume restore shop_data shop_data.tar",
     ): "an alternative to the preceding commands, with the same result",
+    ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("cli.md", "skep service why bad"): f"{MOMENT}: tests/unit/cli/test_why.py",
     ("cli.md", "skep events"): f"{MOMENT}: tests/unit/cli/test_events.py",

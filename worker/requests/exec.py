@@ -28,6 +28,7 @@ from skep.domain.messages.execution import (
     VolumeJob,
 )
 from skep.domain.messages.images import PushInput, PushJob, PushOutput
+from skep.domain.messages.peers import StoreJob
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
@@ -52,7 +53,7 @@ WorkOnVolume = Callable[[VolumeJob], Awaitable[Execution]]
 """Starts an operation on a volume's data. Raises Rejected or Retryable on failure."""
 
 
-StartBackupJob = Callable[[BackupJob], Awaitable[Execution]]
+StartBackupJob = Callable[[BackupJob | StoreJob], Awaitable[Execution]]
 """Starts a step of a backup or restore."""
 
 
@@ -158,8 +159,8 @@ class ExecRunner:
             await self._handlers.check_volumes(task_id)
         if request.package is not None:
             return await _require(self._handlers.install, "remote upgrades")(request.package)
-        if request.backup is not None:
-            return await _require(self._handlers.backups, "backups")(request.backup)
+        if backup := request.backup or request.store:
+            return await _require(self._handlers.backups, "backups")(backup)
         if request.volume is not None:
             return await _require(self._handlers.volumes, "volume operations")(request.volume)
         if request.job is not None:

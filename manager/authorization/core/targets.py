@@ -249,6 +249,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RemoveNode": _cluster,
         "AcceptDuplicate": _cluster,
         "DismissDuplicate": _cluster,
+        "SetBackupDestination": _cluster,
+        "RemoveBackupDestination": _cluster,
         "SetAutolock": _cluster,
         "UpdateCluster": _cluster,
         "EnableStorage": _cluster,

@@ -6,6 +6,7 @@ from skep.domain.base import MAX_TIME_NS, pairs, replace
 from skep.domain.checks.service import check_labels
 from skep.domain.identity import Role
 from skep.domain.messages.control import RemoveNodeRequest, RemoveResponse, UpdateNodeRequest
+from skep.domain.rows.backups import Backup
 from skep.domain.rows.nodes import (
     JOB_DEADLINE_NS,
     Availability,
@@ -115,14 +116,24 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
 
 
 def check_data_loss(view: View, node: Node, *, force: bool) -> None:
-    """Raise CallError if removing a node would lose volume data or images, unless forced."""
+    """Raise CallError if removing a node would lose volumes, images or backups, unless forced."""
     reason = (
         find_storage_blocker(view, node)
         or find_volume_blocker(view, node)
         or why_needed_for_images(view, node)
+        or _find_backup_blocker(view, node)
     )
     if reason and not force:
         raise failed_precondition(reason)
+
+
+def _find_backup_blocker(view: View, node: Node) -> str:
+    if all(backup.repository.node_id != node.id for backup in view.all(Backup)):
+        return ""
+    return (
+        f"node {node.name!r} stores backups, which would be lost; drain it, make new backups with "
+        "'skep backup run', and then use --force"
+    )
 
 
 def check_budgets(view: View, node: Node, now_ns: int, *, force: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
+from skep.cli.parser.destinations import destination
 from skep.cli.parser.options import Subparsers, command, listing, stale, target
 
 
@@ -29,6 +30,7 @@ class BackupRemoveOptions(ClusterOptions):
 
 def backup(backup: Subparsers) -> None:
     """Add the commands of `skep backup`."""
+    destination(backup)
     flags = listing, target, stale
     ls = command(backup, "ls", "backups.ls", BackupListOptions, "list backups", *flags)
     text = "show each volume's backup schedule and problems"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import NodeId, Pairs, Struct, TaskId, lookup, redacted_repr
+from skep.domain.messages.peers import PeerLink
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
 from skep.domain.rows.nodes import Node
 
@@ -72,6 +73,8 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """For SAVE_FILES, whether an empty volume is an error, because it used to have files."""
     keep_previous: bool = False
     """For COMMIT, whether to keep the previous files until the volume is removed."""
+    link: PeerLink | None = None
+    """The connection to the node that stores `repository`."""
 
 
 class BackupResult(Struct, frozen=True, kw_only=True):

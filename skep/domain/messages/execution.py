@@ -14,7 +14,7 @@ from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId, wire_name
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
-from skep.domain.messages.peers import PeerLink
+from skep.domain.messages.peers import PeerLink, StoreJob
 
 EXEC_FORMAT = 2
 
@@ -280,6 +280,7 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     tasks that mount an engine volume with host access.
     """
     backup: BackupJob | None = None
+    store: StoreJob | None = None
 
 
 class ExecHeader(Struct, frozen=True, kw_only=True):

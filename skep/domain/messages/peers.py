@@ -28,3 +28,27 @@ def peer_port(description: NodeDescription) -> int | None:
     if not description.ip_address:
         return None
     return image_port(description.attributes, PEER_PORT_ATTRIBUTE)
+
+
+class StoreJob(Struct, frozen=True, kw_only=True):
+    """A job for a node that stores backups of the `nodes` destination.
+
+    The node's first output reports its space usage as JSON: the limit, the limit per stack, and the
+    bytes used by each directory of repositories. The job lasts until the leader closes its stream,
+    or until the node reports a problem.
+    """
+
+    path: str = ""
+    """The repository to serve or delete."""
+    link: PeerLink | None = None
+    """The peer to serve the repository to."""
+    is_read_only: bool = False
+    delete: bool = False
+    limit_bytes: int = 0
+    """As in `BackupDestination`."""
+    stack_limit_bytes: int = 0
+
+    @property
+    def has_full_access(self) -> bool:
+        """Whether the peer is a manager."""
+        return self.link is not None and not self.link.node_id

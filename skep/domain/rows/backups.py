@@ -72,6 +72,14 @@ class BackupDestination(Object, frozen=True, kw_only=True):
     """Credentials with full access, which never leave the managers."""
     worker_credentials: BackupCredentials = BackupCredentials()
     """Credentials that a worker receives for the duration of a job."""
+    stacks: tuple[str, ...] = ()
+    """Patterns for the stacks that may write to the destination. If empty, all stacks may."""
+    warnings: tuple[str, ...] = ()
+    """What the server did not enforce when it was last tested."""
+    limit_bytes: int = 0
+    """For `NODES_DESTINATION`, the space on each node, or 0 for a quarter of its disk."""
+    stack_limit_bytes: int = 0
+    """The part of that space that one stack may use, or 0 for half."""
 
 
 class BackupKind(enum.Enum):

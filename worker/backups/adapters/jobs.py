@@ -15,15 +15,17 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from skep.api import codec
-from skep.domain.base import TaskId
+from skep.domain.base import TaskId, replace
 from skep.domain.messages.backups import JOB_HEARTBEAT_S, BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import ExecOutput, ExecSpec
 from skep.domain.messages.logs import LogStream
 from skep.domain.volumes import volume_name_problem
 from skep.errors import CallError, Fatal, Rejected, Retryable
 from skep.restic.backend import SYSTEM_PATH
-from skep.restic.errors import ResticError
+from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
+from skep.rpc.peers import PeerStreams
+from skep.rpc.tunnel import open_tunnel
 from skep.runtime.env import Env
 from skep.worker.backups.adapters import dumps
 from skep.worker.backups.adapters.location import VolumeLocator
@@ -53,11 +55,17 @@ class BackupJobs:
     """Handles backup jobs, one at a time for each volume."""
 
     def __init__(
-        self, env: Env, locator: VolumeLocator, engines: Mapping[str, Engine], launcher: str
+        self,
+        env: Env,
+        locator: VolumeLocator,
+        engines: Mapping[str, Engine],
+        launcher: str,
+        peers: PeerStreams | None = None,
     ) -> None:
         self._env = env
         self._locator = locator
         self._engines = engines
+        self._peers = peers
         self._launcher = launcher
         self._work = BackgroundWork(env, "backups", 1)
         self._running: dict[str, asyncio.Task[list[ExecOutput]]] = {}
@@ -80,7 +88,14 @@ class BackupJobs:
     @contextlib.asynccontextmanager
     async def _connect(self, job: BackupJob) -> AsyncIterator[BackupJob]:
         """Yield the job with a repository that restic can reach from this node."""
-        yield job
+        if job.link is None or job.repository is None or self._peers is None:
+            yield job
+            return
+        try:
+            async with open_tunnel(self._env, self._peers, job.link, job.repository) as repository:
+                yield replace(job, repository=repository, link=None)
+        except CallError as error:
+            raise ResticError(Failure.UNREACHABLE, error.message) from None
 
     async def _serve(self, job: BackupJob, stdin: AsyncIterator[bytes]) -> Outputs:
         # The stream of a former leader can stay open for a while.

@@ -1,0 +1,138 @@
+"""The built-in `nodes` destination on a real cluster."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from tests.backups.conftest import MakeCluster
+from tests.support.local_cluster import ROOT, LocalCluster, eventually
+
+MIB = 1 << 20
+WAIT_S = 300.0
+PAGE = ROOT / "docs/backup-destinations.md"
+STACK = """
+services:
+  db:
+    command: [sleep, infinity]
+    volumes: ["data:/data"]
+    deploy: {placement: {constraints: [node.hostname == w1]}}
+    x-backup: {schedule: "0 0 29 2 *", keep: {last: 2}, destination: %s}
+volumes:
+  data:
+"""
+
+
+def deploy(cluster: LocalCluster, stack: str, destination: str = "nodes") -> Path:
+    """Deploy a stack on w1, and return a file in its volume."""
+    path = cluster.home / f"{stack}.yaml"
+    path.write_text(STACK % destination)
+    cluster.skep("stack", "deploy", "-c", str(path), stack, within_s=WAIT_S)
+    [volume] = cluster.home.glob(f"**/volumes/{stack}_data")
+    (volume / "file").write_bytes(os.urandom(MIB))
+    return volume / "file"
+
+
+def back_up(cluster: LocalCluster, stack: str) -> None:
+    cluster.skep("backup", "run", stack, within_s=WAIT_S)
+
+
+def find_repositories(cluster: LocalCluster, stack: str) -> dict[str, Path]:
+    """Return a stack's repositories by node."""
+    configs = cluster.home.glob(f"default/**/backups/volumes/{stack}/*/config")
+    return {config.parents[4].name: config.parent for config in configs}
+
+
+def read_usage(cluster: LocalCluster, stack: str) -> int:
+    rows = cluster.rows("backup", "destination", "usage")
+    return sum(row["used_bytes"] for row in rows if row["stack"] == stack)
+
+
+def test_full_store(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster()
+    cluster.skep("backup", "destination", "update", "nodes", "--limit=50M")
+    file = deploy(cluster, "shop")
+    content = file.read_bytes()
+    back_up(cluster, "shop")
+    [good] = cluster.rows("backup", "ls", "shop")
+    [(node, repository)] = find_repositories(cluster, "shop").items()
+    assert node != "w1"
+
+    file.write_bytes(os.urandom(60 * MIB))
+    result = cluster.run("backup", "run", "shop", within_s=WAIT_S)
+    assert result.returncode != 0
+    assert f"node {node}: its limit" in result.stderr
+    assert cluster.rows("backup", "ls", "shop") == [good]
+    deploy(cluster, "blog")
+    back_up(cluster, "blog")
+    eventually(lambda: MIB < read_usage(cluster, "shop") < 2 * MIB, WAIT_S, "the cleanup")
+
+    [script] = re.findall(r"cd /var/lib/skep-agent/backups\n([^`]+)", PAGE.read_text())
+    script = script.replace("volumes/STACK/NAME", good["repository"])
+    script = script.replace("SNAPSHOT", good["snapshot"]).replace("/tmp/restored", str(tmp_path))
+    environ = {**cluster.environ, "RECOVERY_KEY": cluster.skep("backup", "key").strip()}
+    subprocess.run(("sh", "-ec", script), cwd=repository.parents[2], env=environ, check=True)
+    assert [path.read_bytes() == content for path in tmp_path.rglob("file")] == [True]
+
+    file.write_bytes(os.urandom(MIB))
+    back_up(cluster, "shop")
+    cluster.skep("backup", "destination", "update", "nodes", "--limit=1M")
+    cluster.skep("backup", "rm", "-f", good["id"])
+    eventually(lambda: read_usage(cluster, "shop") < 2 * MIB, WAIT_S, "pruning above the limit")
+    [last] = cluster.rows("backup", "ls", "shop")
+    cluster.skep("backup", "rm", "-f", last["id"])
+    eventually(lambda: not repository.exists(), WAIT_S, "the deletion of the repository")
+
+
+def test_lost_store(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(workers=3)
+    cluster.skep("node", "update", "m1", "--availability=drain")
+    file = deploy(cluster, "shop")
+    back_up(cluster, "shop")
+    [(store, repository)] = find_repositories(cluster, "shop").items()
+
+    # The store dies while the worker holds its lock.
+    file.write_bytes(os.urandom(100 * MIB))
+    packs = set(repository.glob("data/*/*"))
+    cluster.skep("backup", "run", "--detach", "shop")
+    eventually(lambda: set(repository.glob("data/*/*")) - packs, WAIT_S, "the upload")
+    cluster.kill(store)
+    file.write_bytes(b"small")
+    eventually(lambda: f"{store}, which is down" in cluster.skep("backup", "ls"), WAIT_S)
+    back_up(cluster, "shop")
+    assert find_repositories(cluster, "shop").keys() == {"w2", "w3"}
+
+    assert "backup" in cluster.run("node", "rm", store).stderr
+    cluster.skep("node", "rm", "--force", store)
+    eventually(lambda: "unavailable" not in cluster.skep("backup", "ls"), WAIT_S)
+    content = file.read_bytes()
+    file.write_bytes(b"changed")
+    cluster.skep("backup", "restore", "shop_data", "-y", within_s=WAIT_S)
+    assert file.read_bytes() == content
+
+
+def read_resources(pid: int) -> tuple[int, int]:
+    """Return a process's peak memory in MiB, and its number of file descriptors."""
+    [peak_kib] = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(peak_kib) // 1024, len(os.listdir(f"/proc/{pid}/fd"))
+
+
+def test_sustained_transfer_uses_bounded_resources(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    file = deploy(cluster, "shop")
+    back_up(cluster, "shop")
+    pids = {row["name"]: row["pid"] for row in cluster.processes()}
+    before = {name: read_resources(pid) for name, pid in pids.items()}
+    for index in range(10):
+        file.with_name(str(index)).write_bytes(os.urandom(60 * MIB))
+    back_up(cluster, "shop")
+    eventually(
+        lambda: all(read_resources(pid)[1] <= before[name][1] + 2 for name, pid in pids.items()),
+        WAIT_S,
+        "connections to close",
+    )
+    for name, pid in pids.items():
+        print(name, before[name], read_resources(pid))
+        assert read_resources(pid)[0] < before[name][0] + 100, name
