@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import re
+import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from skep.manager.backups.adapters import probes
 from tests.backups.node import sftp_repository
-from tests.support.local_cluster import LocalCluster
+from tests.backups.test_nodes import PAGE, WAIT_S, back_up, deploy
+from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import Credentials, S3Server, SeaweedServer
 
 ADD, UPDATE, LIST, REMOVE = (
@@ -65,6 +70,46 @@ def test_s3_permissions(
     assert probes.CAN_REACH_CLUSTER in result.stderr
     assert probes.CAN_DELETE not in result.stderr
 
+    [policy] = re.findall("```json([^`]+)", PAGE.read_text())
+    s3.set_worker_policy(
+        {
+            statement["Resource"][0].removeprefix("arn:aws:s3:::backups"): statement["Action"]
+            for statement in json.loads(policy)["Statement"]
+        }
+    )
+    eventually(
+        lambda: probes.CAN_REACH_CLUSTER not in cluster.run(*UPDATE, "offsite").stderr, WAIT_S
+    )
+    assert probes.CAN_OVERWRITE in cluster.run(*UPDATE, "offsite").stderr
+    deploy(cluster, "shop", "offsite")
+    back_up(cluster, "shop")
+    assert "shop_db uses it" in fail(cluster, *REMOVE, "offsite")
+    cluster.skep(*UPDATE, "offsite", "--stack=blog")
+    assert "restricted" in fail(cluster, "backup", "run", "shop")
+
+
+class TlsServer(S3Server):
+    """rclone with the certificate and key in its directory."""
+
+    def _prepare_command(self) -> Sequence[str]:
+        return (*super()._prepare_command(), "--cert=cert.pem", "--key=key.pem")
+
+
+def test_s3_with_private_ca(cluster: LocalCluster, tmp_path: Path) -> None:
+    command = "openssl req -x509 -nodes -subj /CN=s3 -keyout key.pem -out cert.pem -addext"
+    subprocess.run((*command.split(), "subjectAltName=IP:127.0.0.1"), cwd=tmp_path, check=True)
+    s3 = TlsServer(tmp_path)
+    keys = f"--credentials={write_keys(tmp_path / 'keys', s3.manager)}"
+    add = (*ADD, "tls", s3.url().replace("http:", "https:"), keys, "--shared-credentials")
+    try:
+        s3.start()
+        assert "certificate" in fail(cluster, *add)
+        cluster.skep(*add, f"--ca-file={tmp_path}/cert.pem")
+        deploy(cluster, "wiki", "tls")
+        back_up(cluster, "wiki")
+    finally:
+        s3.stop()
+
 
 def test_sftp(cluster: LocalCluster, tmp_path: Path) -> None:
     with sftp_repository(tmp_path) as repository:
@@ -81,3 +126,5 @@ def test_sftp(cluster: LocalCluster, tmp_path: Path) -> None:
         assert probes.CAN_DELETE in cluster.run(*add, host_key, shared).stderr
         assert list((tmp_path / "storage").iterdir()) == []
         cluster.skep(*UPDATE, "box", f"--credentials={tmp_path}/user", shared)
+        deploy(cluster, "blog", "box")
+        back_up(cluster, "blog")

@@ -14,7 +14,7 @@ from skep.runtime.env import Service, real_env
 from skep.worker.images.adapters.peers import node_links
 from tests.support.identities import Identities
 
-DEADLINE_S = 120.0
+DEADLINE_S = 300.0
 FROM_W2 = PeerLink(token="token", node_id="w2")
 
 

@@ -52,6 +52,7 @@ class Client(NamedTuple):
     session: aiohttp.ClientSession
     url: str
     job: Execution
+    repository: Repository
 
     async def status(self, method: str, path: str, data: bytes | None = None) -> int:
         """Send a request without normalizing its path."""
@@ -88,13 +89,15 @@ class StoreNode:
         dialed = replace(network.link, token=link.token)
         try:
             async with (
-                open_tunnel(network.env, peer, dialed, Repository(path=path, password="")) as local,
+                open_tunnel(
+                    network.env, peer, dialed, Repository(path=path, password="secret")
+                ) as local,
                 aiohttp.ClientSession() as session,
             ):
                 assert local.endpoint is not None
                 url = URL(local.endpoint.url.removeprefix("rest:"))
                 url = url.with_user(local.credentials.user).with_password(local.credentials.secret)
-                yield Client(session, f"{url}/{path}/", job)
+                yield Client(session, f"{url}/{path}/", job, local)
         finally:
             await job.close()
 
