@@ -60,6 +60,7 @@ Installed-Size: {size_kib}
 Section: admin
 Priority: optional
 Depends: python3 (>= {oldest}), python3 (<< {after}), libnftables1, passwd
+Recommends: restic (>= 0.14), rsync, openssh-client
 Suggests: docker.io | podman, wireguard-go
 Description: container orchestrator inspired by Docker Swarm
  Skep runs services across machines and keeps them running. This package
@@ -138,6 +139,7 @@ def render_man_page() -> str:
         ".SH FILES\n.TP\n.I /etc/skep\nconfiguration of the manager, agent and netproxy\n"
         ".TP\n.I /var/lib/skep-manager, /var/lib/skep-agent, /var/lib/skep-netproxy\n"
         "state directories\n"
+        ".TP\n.I /usr/share/skep\nPrometheus alerting rules and the Grafana dashboard\n"
         ".TP\n.I /usr/share/doc/skep\ndocumentation\n"
     )
 
@@ -157,6 +159,8 @@ def fill(tree: Path, directory: Path, arch: str) -> None:
     (tree / "usr/bin/skep").symlink_to("/opt/skep/bin/skep")
     shutil.copytree(ROOT / "deploy/systemd", tree / "usr/lib/systemd/system")
     shutil.copytree(ROOT / "docs", share / "doc/skep")
+    for tool in ("prometheus", "grafana"):
+        shutil.copytree(ROOT / "deploy" / tool, share / "skep" / tool)
     wheels.add_license(share / "doc/skep/copyright")
     write(share / "bash-completion/completions/skep", SCRIPTS["bash"])
     write(share / "zsh/vendor-completions/_skep", SCRIPTS["zsh"])

@@ -48,6 +48,8 @@ if [ "$(dpkg-query -W -f '${{db:Status-Status}}' skep 2>/dev/null)" != installed
 {check}    export DEBIAN_FRONTEND=noninteractive
     apt-get -q update || true
     apt-get -q -y -o DPkg::Lock::Timeout=600 --no-install-recommends install ./skep.deb
+    apt-get -q -y -o DPkg::Lock::Timeout=600 --no-install-recommends --no-upgrade \
+install restic rsync openssh-client || true
 fi
 """
 _CHECK = """\

@@ -42,6 +42,12 @@ install || { run apt-get -q update && install; } || {
     grep -E '^(E:|dpkg: error| skep : )' "$folder/log" | tail -n 3 >&2
     exit 1
 }
+# Only backups and volume moves need these packages, and they report a missing one.
+recommended() {
+    run apt-get -q -y -o DPkg::Lock::Timeout=600 --no-install-recommends --no-upgrade \
+        install restic rsync openssh-client
+}
+recommended || { run apt-get -q update && recommended; } || true
 """
 # Reads the token from stdin and takes the manager's address as an argument.
 JOIN = 'exec skep join - "$@"'
