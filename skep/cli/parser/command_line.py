@@ -86,6 +86,12 @@ _TOP_LEVEL_COMMANDS = (
         "generate a shell completion script",
     ),
     ("upgrade", "upgrade.upgrade", "cluster.upgrade", "upgrade Skep on the cluster's nodes"),
+    (
+        "support-bundle",
+        "support.create",
+        "support.bundle",
+        "collect redacted state and logs for a bug report",
+    ),
     ("version", "version.show", "", "show the Skep version"),
 )
 
@@ -103,7 +109,7 @@ class _RootParser(Parser):
         for title, words in (*GROUPS, ("other commands", " ".join(texts))):
             group_commands = [name for name in words.split() if name in texts]
             lines += ["", f"{title}:"] if group_commands else []
-            lines += [f"  {name:<12} {texts.pop(name)}" for name in group_commands]
+            lines += [f"  {name:<14} {texts.pop(name)}" for name in group_commands]
         return "\n".join(lines) + "\n" + examples(self.prog)
 
 

@@ -16,7 +16,7 @@ GROUPS = (
         "cluster manager node events machine init join leave join-token ca unlock upgrade import",
     ),
     ("access commands", "user audit context"),
-    ("local commands", "local completion version"),
+    ("local commands", "local completion support-bundle version"),
 )
 """Command groups for `skep --help`. Ungrouped commands are listed last."""
 

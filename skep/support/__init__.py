@@ -1,0 +1,1 @@
+"""Collects support bundles: cluster state and daemon logs, without confidential values."""
