@@ -88,6 +88,8 @@ def _fields(spec: ServiceSpec) -> Iterator[Field]:
     yield from _format_options(spec, SERVICE)
     if spec.fencing is Fencing.KEEP:
         yield "x-on-disconnect", "keep"
+    if spec.backup is not None and spec.backup.is_disabled:
+        yield "x-backup", "false"
     yield "x-engine", spec.task.engine
     if spec.task.force_update:
         yield "force", f"{spec.task.force_update} times"
@@ -101,12 +103,17 @@ def container_fields(spec: ServiceSpec) -> Iterator[Field]:
     )
 
 
+def backup_fields(spec: ServiceSpec) -> Iterator[Field]:
+    """Return the settings of `x-backup`."""
+    return (field for field in _fields(spec) if field[0].startswith("x-backup"))
+
+
 def _format_options(spec: ServiceSpec, options: Iterable[Option]) -> Iterator[Field]:
     """Yield a spec's settings, including defaults but omitting empty and disabled settings."""
     for option in options:
         value = value_at(spec, option.field)
         is_off = value is False and value_at(DEFAULT_SPEC, option.field) is False
-        is_empty = value in (None, "", ())
+        is_empty = value in (None, "", ()) or (value == 0 and ".keep." in option.field)
         if option.field in _TESTS:
             yield from _format_test(option, value)
         elif option.key and not is_empty and not is_off:

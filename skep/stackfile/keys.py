@@ -102,7 +102,7 @@ EXTENDS = Section("extends", supported=_set("service file"))
 SERVICE = _options(
     "",
     "depends_on env_file labels cpus mem_limit mem_reservation pids_limit scale restart profiles "
-    "container_name external_links links x-backup x-engine x-template",
+    "container_name external_links links x-engine x-template",
     "build cgroupns_mode gpus label_file tmpfs volumes_from",
     unsupported=_unsupported("models provider")
     | {
@@ -134,7 +134,8 @@ BUILD = Section(
     ),
 )
 BUILD_SECRET = Section("a secret", supported=_set("source target uid gid mode"))
-BACKUP = Section("x-backup", supported=_set("before after"))
+BACKUP = _options("x-backup", "before after")
+RETENTION = _options("x-backup.keep")
 DEPLOY = _options("deploy", "x-on-disconnect")
 # The sections of a service that are read generically from their option types, by path.
 SECTIONS = {

@@ -24,9 +24,9 @@ from skep.domain.spec.service import (
     TaskSpec,
     UpdateOrder,
 )
-from skep.domain.spec.storage import BACKUP_LABEL, FileReference
+from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.stackfile import budgets, container, keys, nodes, run
+from skep.stackfile import backups, budgets, container, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
@@ -108,9 +108,9 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     elif "volumes" in fields:
         settings["task.run.mounts"] = read_mounts(fields, context.volumes, context.paths)
     settings["labels"] = _with_routes(fields, settings)
-    if "x-backup" in fields:
-        commands = fields.read_settings("x-backup", _backup_commands)
-        settings["labels"] = pairs({**dict(settings["labels"]), **commands})
+    settings |= fields.read_settings(
+        backups.KEY, lambda child: backups.read_backup(child, settings, context.volumes)
+    )
     settings |= _network_settings(cursor, fields, settings, name, context)
     if ports and settings.get(_MODE) == "host":
         fields["ports"].warn(
@@ -173,14 +173,6 @@ def _section(cursor: Cursor) -> keys.Section:
         if is_process and has_only_named_volumes(by_key["volumes"])
         else keys.SERVICE
     )
-
-
-def _backup_commands(cursor: Cursor) -> dict[str, str]:
-    """Read `x-backup` as labels holding the commands that `skep volume backup` runs in a task."""
-    fields = cursor.fields(keys.BACKUP)
-    return {
-        BACKUP_LABEL + name: fields[name].text() for name in ("before", "after") if name in fields
-    }
 
 
 def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:

@@ -277,6 +277,8 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
     }
     if spec.disruption_budget is not None:
         definition["x-disruption-budget"] = _omit_empty(definition["x-disruption-budget"])
+    if spec.backup is not None and spec.backup.is_disabled:
+        definition["x-backup"] = False
     if spec.fencing is Fencing.KEEP:
         definition.setdefault("x-on-disconnect", "keep")
     if run.container.log_driver or run.container.log_options:

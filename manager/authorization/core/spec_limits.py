@@ -38,6 +38,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.placement.constraints": 32,
     "task.placement.preferences": 8,
     "task.placement.platforms": 32,
+    "backup.volumes": _VALIDATED,
     "labels": _VALIDATED,
     "task.networks": _VALIDATED,
     "task.networks.aliases": _VALIDATED,

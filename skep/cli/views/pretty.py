@@ -20,7 +20,7 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import HealthCheck, Resources, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import jobs, state
-from skep.explain.diff import IMAGE_DEFAULT, container_fields, health_test
+from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
 from skep.explain.interruptions import describe_policy
 from skep.explain.text import ago, printable
 from skep.listing.services import ports_text
@@ -71,6 +71,9 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
         yield 1, "Nodes", f"{view.desired} ({view.running} running)"
     if service.job is not None:
         yield from _job(service, service.job)
+    if spec.backup is not None:
+        settings = ((key.partition(".")[2] or "enabled", text) for key, text in backup_fields(spec))
+        yield from label_lines("Backup", tuple(settings))
     yield 0, "Revision", str(service.revision)
     for problem in state.problems(view):
         yield 0, "Problem", problem

@@ -9,6 +9,7 @@ import ipaddress
 import re
 
 from skep.domain.base import Pairs, Struct, encode, replace
+from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.health import check_health_checks
@@ -126,6 +127,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
             )
     check_mode(spec, field)
     check_budget(spec, field)
+    check_backup(spec, field)
     check_members(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from skep.domain.base import replace
+from skep.domain.options.backups import BACKUP_DEFAULTS
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
@@ -65,6 +66,7 @@ CONTAINER = ContainerSpec(
 POLICY = UpdatePolicy(order=UpdateOrder.STOP_FIRST, failure_action=FailureAction.PAUSE)
 HOOK = Hook(command=("a", "b c"), user="c", working_dir="/d", env=(("E", "f"),))
 FULL = ServiceSpec(
+    backup=replace(BACKUP_DEFAULTS, volumes=("/data",)),
     name="web",
     disruption_budget=DisruptionBudget(group="db"),
     update=POLICY,
