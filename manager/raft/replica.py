@@ -240,7 +240,13 @@ class Replica:
         leadership = Leadership(self.engine.term, self.engine.leader, self.leader.is_ready)
         if leadership != self._announced:
             self._announced = leadership
-            logger.info("leadership node=%s %s", self._env.node, leadership)
+            logger.info(
+                "leadership node=%s term=%d leader=%s is_leader=%s",
+                self._env.node,
+                leadership.term,
+                leadership.leader,
+                leadership.is_leader,
+            )
             self._on_leadership(leadership)
 
     def _set_timer(self, deadline: float) -> None:

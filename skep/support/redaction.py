@@ -39,8 +39,8 @@ _LOG_KEYS = _words(
     containers count disk entries errors exec exit failures format freed from heartbeats identity
     index interface job kind level listener lost_lines manager managers netproxy node nodes number
     peer pid plane port raft ready role series service services size slot stack state status
-    supervisor task tasks term to trigger update version volume worker control dns relay_worker stream
-    leader is_leader"""
+    supervisor task tasks term to trigger update version volume worker control dns relay_worker
+    stream leader is_leader"""
 )
 _HEADER = re.compile(r"(?:at=[0-9T:.+Z-]+ )?(level=[A-Z]+ from=(?:skep[\w.]*|__main__|asyncio) )?")
 _FRAME = re.compile(r' +File "[\w./+-]+\.py", line \d+,? in [\w<>.]+')
