@@ -39,6 +39,8 @@ LAZY_READS: Mapping[str, str] = {
     "ListVolumeMoves": "skep.manager.moves.reads",
     "PlanDrain": "skep.manager.moves.reads",
     "ListBackupDestinations": "skep.manager.backups.adapters.destinations",
+    "GetBackupPolicy": "skep.manager.backups.policy_api",
+    "GetRecoveryKey": "skep.manager.backups.policy_api",
     "ListBackups": "skep.manager.backups.api",
 }
 """Reads: `(context, request) -> response`, optionally async. They honor `allow_stale`."""
@@ -46,6 +48,7 @@ LAZY_READS: Mapping[str, str] = {
 LAZY_CALLS: Mapping[str, str] = {
     "SetBackupDestination": "skep.manager.backups.adapters.destinations",
     "GetBackupUsage": "skep.manager.backups.adapters.destinations",
+    "SetBackupPolicy": "skep.manager.backups.policy_api",
 }
 """Calls that perform I/O on the leader: `async (context, request) -> response`."""
 

@@ -59,7 +59,7 @@ from skep.manager.store.store import NotLeading, Store
 from skep.runtime.env import CallHandler, Env
 
 # Reads that are audited like mutations, because they return a secret.
-AUDITED_READS = frozenset(("skep.v1.Control/GetUnlockKey",))
+AUDITED_READS = frozenset(("skep.v1.Control/GetUnlockKey", "skep.v1.Control/GetRecoveryKey"))
 PLAN = "skep.v1.Control/PlanStack"
 
 T = TypeVar("T")

@@ -26,6 +26,7 @@ from skep.domain.base import Struct
 from skep.domain.messages import (
     attach,
     autolock,
+    backup_policy,
     calls,
     catalog,
     control,
@@ -145,6 +146,15 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "RemoveBackup": Method(control.RemoveRequest, control.RemoveResponse),
         "EnableStorage": Method(pool.EnableStorageRequest, pool.StorageView),
         "GetStorage": Method(pool.GetStorageRequest, pool.StorageView),
+        "SetBackupPolicy": Method(
+            backup_policy.SetBackupPolicyRequest, backup_policy.BackupPolicyView
+        ),
+        "GetBackupPolicy": Method(
+            backup_policy.GetBackupSettingsRequest, backup_policy.BackupPolicyView
+        ),
+        "GetRecoveryKey": Method(
+            backup_policy.GetBackupSettingsRequest, backup_policy.RecoveryKeyView
+        ),
         "GetUnlockKey": Method(autolock.GetUnlockKeyRequest, autolock.UnlockKeyView),
         "UpdateCluster": Method(control.UpdateClusterRequest, objects.Cluster),
         "SetAutolock": Method(autolock.SetAutolockRequest, autolock.AutolockSet),

@@ -40,6 +40,7 @@ from skep.domain.rows.objects import ProcessUse, Task
 from skep.runtime.env import Clock
 
 if TYPE_CHECKING:
+    from skep.client.backup_policy import ClusterBackupPolicy
     from skep.client.backups import Backups
     from skep.client.destinations import BackupDestinations
     from skep.explain.changes import Change
@@ -140,6 +141,13 @@ class Cluster:
         self.users = Users(caller)
         self.budgets = Budgets(caller)
         self.autolock = Autolock(caller)
+
+    @cached_property
+    def backup_policy(self) -> ClusterBackupPolicy:
+        """Operations on the cluster's backup policy and recovery key."""
+        from skep.client.backup_policy import ClusterBackupPolicy
+
+        return ClusterBackupPolicy(self._caller)
 
     @cached_property
     def backups(self) -> Backups:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from skep.client import execution, forwarding
 from skep.client.calls import ResourceClient
+from skep.client.compatibility import check_backup_support
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
 from skep.client.execution import ExecResult, Execution
@@ -396,6 +397,7 @@ class Services(ResourceClient):
         request = CreateServiceRequest(
             request_id=self._caller.ids.new_id(), spec=spec, resolve_image=resolve_image
         )
+        await check_backup_support(self._caller, [spec])
         return await self._caller.call("CreateService", request, Service)
 
     async def run(  # noqa: PLR0913 - each is a setting that most services have
@@ -481,6 +483,7 @@ class Services(ResourceClient):
             version=version,
             resolve_image=resolve_image,
         )
+        await check_backup_support(self._caller, [spec])
         return await self._caller.call("UpdateService", request, Service)
 
     async def change(

@@ -27,6 +27,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from skep.client import (
     attachment,
     autolock,
+    backup_policy,
     backups,
     budgets,
     cluster,
@@ -425,6 +426,15 @@ class Budgets(Blocking[budgets.Budgets]):
     override = blocking(budgets.Budgets.override)
 
 
+class ClusterBackupPolicy(Blocking[backup_policy.ClusterBackupPolicy]):
+    """Operations on the policy that backs up all volumes, the database and built-in images."""
+
+    set = blocking(backup_policy.ClusterBackupPolicy.set)
+    get = blocking(backup_policy.ClusterBackupPolicy.get)
+    remove = blocking(backup_policy.ClusterBackupPolicy.remove)
+    recovery_key = blocking(backup_policy.ClusterBackupPolicy.recovery_key)
+
+
 class Autolock(Blocking[autolock.Autolock]):
     """Operations on autolock, which encrypts the managers' data with an unlock key."""
 
@@ -502,6 +512,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.history = History(inner.history, loop)
         self.users = Users(inner.users, loop)
         self.budgets = Budgets(inner.budgets, loop)
+        self.backup_policy = ClusterBackupPolicy(inner.backup_policy, loop)
         self.autolock = Autolock(inner.autolock, loop)
 
     @property

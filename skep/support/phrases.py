@@ -24,7 +24,7 @@ _LITERAL = re.compile(r'"([^"\n]*)"')
 _DOCSTRING = re.compile(r'""".*?"""', re.DOTALL)
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}|(?:\w+=)?%[.0-9]*[a-z]|\w+=")
 _PUNCTUATION = "'\"()[]:;,."
-_STATUS_WORDS = "healthy unhealthy started stopped prepared registered reported scheduled timeout"
+_STATUS_WORDS = "healthy unhealthy started stopped prepared registered heartbeat spread timeout"
 _PACKAGES = ("domain", "identity", "manager", "netproxy", "restic", "rpc", "runtime", "worker")
 
 

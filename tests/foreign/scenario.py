@@ -307,6 +307,9 @@ def managers() -> list[dict[str, Any]]:
     package = {"release": "9", "size_bytes": 1, "sha256": "0" * 64}
     return [
         call("Backup", {}, answers=[{"head": {"cluster_id": "$cluster_id"}}, {"is_last": True}]),
+        write("SetBackupPolicy", {"policy": {"destination": "none"}}, fails="FAILED_PRECONDITION"),
+        read("GetBackupPolicy", {}, {}),
+        call("GetRecoveryKey", {}, fails="FAILED_PRECONDITION"),
         write("SetAutolock", {"is_on": True}),
         read("GetUnlockKey", {}, {}, keep={"key": "unlock_key"}),
         write("SetAutolock", {}),

@@ -26,6 +26,7 @@ from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.manager.control.core.backups import check_backups
 from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import is_running, sort_by_age
@@ -66,6 +67,7 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
     spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
     spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
     check_members(tx, stack, {"spec": spec})
+    check_backups(tx, stack, {"spec": spec})
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
     return add_service(tx, spec, new_id, stack_id, "spec")
 
@@ -90,6 +92,7 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
     spec = _with_fencing(tx, spec, service.spec)
     check_members(tx, stack, {"spec": spec})
+    check_backups(tx, stack, {"spec": spec})
     if request.stack:
         write_spec(tx, request.stack, spec, new_id)
         service = find(tx, Service, service.id)

@@ -25,6 +25,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.authorization.core import permissions
+from skep.manager.control.core.backups import check_backups
 from skep.manager.control.core.services import (
     NewId,
     add_service,
@@ -114,6 +115,7 @@ def deploy_stack(
     removed = tuple(name for name in names if request.prune or name in steps)
     written = {at: s for at, s in specs.items() if s.name in selected or not request.is_partial}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.is_rollback)
+    backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     if not request.is_rollback:
         foreign_volumes.check(tx, request.spec.name, written, survey)
         renames.reject_circular_handovers(tx, request.spec)
@@ -140,6 +142,7 @@ def deploy_stack(
     return DeployStackResponse(
         stack=stack,
         path_notes=path_notes,
+        backup_notes=backup_notes,
         created=tuple(writer.created),
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),

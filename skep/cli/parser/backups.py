@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
+from skep.cli.parser.backup_policy import add_policy_commands
 from skep.cli.parser.destinations import destination
 from skep.cli.parser.options import Subparsers, command, listing, stale, target
 
@@ -31,6 +32,7 @@ class BackupRemoveOptions(ClusterOptions):
 def backup(backup: Subparsers) -> None:
     """Add the commands of `skep backup`."""
     destination(backup)
+    add_policy_commands(backup)
     flags = listing, target, stale
     ls = command(backup, "ls", "backups.ls", BackupListOptions, "list backups", *flags)
     text = "show each volume's backup schedule and problems"

@@ -598,6 +598,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """What each of the request's `local_paths` became."""
     image_notes: tuple[str, ...] = ()
     """Warnings about kept or promoted images."""
+    backup_notes: tuple[str, ...] = ()
+    """Warnings about the backups of the stack's volumes."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

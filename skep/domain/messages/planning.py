@@ -80,3 +80,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """What each of the request's `local_paths` would become."""
     reuses_images: bool = False
     """Confirms that the managers honor `keep_images` or `promotion`."""
+    backup_notes: tuple[str, ...] = ()
+    """Warnings about the backups of the stack's volumes."""

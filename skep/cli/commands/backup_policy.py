@@ -1,0 +1,93 @@
+"""`skep backup policy` and `skep backup key`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from skep.cli.cluster.session import on_cluster
+from skep.cli.errors import Exit, Failure
+from skep.cli.options import ClusterOptions
+from skep.cli.parser.backup_policy import PolicySetOptions, PolicyShowOptions, RecoveryKeyOptions
+from skep.cli.terminal import output
+from skep.client import Cluster
+from skep.domain.messages.backup_policy import BackupPolicyView
+from skep.domain.rows.backups import UncoveredData
+from skep.domain.spec.backups import DEFAULT_RETENTION, BackupPolicy, Retention
+from skep.explain.text import printable
+
+
+@on_cluster
+async def set_policy(cluster: Cluster, options: PolicySetOptions) -> None:
+    """Create or update the policy, and print the recovery key."""
+    for flag in ("schedule", "timezone", "destination"):
+        if getattr(options, flag) == "":
+            raise Failure(f"--{flag} must not be empty", Exit.USAGE)
+    changes = BackupPolicy(
+        schedule=options.schedule or "",
+        timezone=options.timezone or "",
+        keep=None if options.keep is None else _parse_retention(options.keep),
+        destination=options.destination or "",
+    )
+    view = await cluster.backup_policy.set(changes)
+    _print_policy(view, (await cluster.backups.list()).uncovered)
+    if not options.no_key:
+        print(f"\nRecovery key: {await cluster.backup_policy.recovery_key()}")
+        print("Store it outside the cluster. Without it, a lost cluster's backups cannot be read.")
+    print("\nVolumes are first backed up at the scheduled time. To start now: skep backup run")
+
+
+@on_cluster
+async def show(cluster: Cluster, options: PolicyShowOptions) -> None:
+    """Print the policy and the data that no schedule covers."""
+    view = await cluster.backup_policy.get(allow_stale=options.stale)
+    uncovered = (await cluster.backups.list(allow_stale=options.stale)).uncovered
+    if options.format == "table":
+        _print_policy(view, uncovered)
+    else:
+        document = {"policy": view.policy, "warnings": view.warnings, "uncovered": uncovered}
+        output.write(msgspec.to_builtins(document), shape=options.format)
+
+
+@on_cluster
+async def rm(cluster: Cluster, options: ClusterOptions) -> None:
+    """Remove the policy."""
+    await cluster.backup_policy.remove()
+    print("removed the backup policy; existing backups and the recovery key are retained")
+    output.warn("only services that set x-backup.schedule are backed up from now on")
+
+
+@on_cluster
+async def key(cluster: Cluster, options: RecoveryKeyOptions) -> None:
+    """Print the recovery key."""
+    print(await cluster.backup_policy.recovery_key(allow_stale=options.stale))
+
+
+def _parse_retention(text: str) -> Retention:
+    counts: dict[str, int] = {}
+    for rule in (f"last={text}" if text.isdecimal() else text).split(","):
+        name, _, count = rule.strip().partition("=")
+        if name in counts or name not in Retention.__struct_fields__ or not count.isdecimal():
+            raise Failure(
+                f"--keep: invalid or repeated rule '{rule}'; use a list such as daily=7,weekly=4 "
+                f"with the rules {', '.join(Retention.__struct_fields__)}",
+                Exit.USAGE,
+            )
+        counts[name] = int(count)
+    return Retention(**counts)
+
+
+def _print_policy(view: BackupPolicyView, uncovered: tuple[UncoveredData, ...]) -> None:
+    if (policy := view.policy) is None:
+        print("The cluster has no backup policy. Create one with: skep backup policy set")
+    else:
+        rules = msgspec.structs.asdict(policy.keep or DEFAULT_RETENTION).items()
+        print(f"Schedule:     {policy.schedule} ({policy.timezone})")
+        print(f"Keep:         {','.join(f'{name}={count}' for name, count in rules if count)}")
+        print(f"Destination:  {policy.destination}")
+    if uncovered:
+        print("\nNot covered:")
+    for data in uncovered:
+        user = f" ({data.service})" if data.service else ""
+        print(printable(f"  {data.name}{user}: {data.reason}"))
+    for warning in view.warnings:
+        output.warn(printable(warning))
