@@ -13,7 +13,7 @@ import msgspec
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.backups import why_cannot_back_up
 from skep.domain.messages.peers import peer_port
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.backups import NODES_DESTINATION, BackupPolicy, BackupSpec
@@ -73,6 +73,9 @@ def find_cluster_problem(view: View, policy: BackupPolicy, stack: str | None) ->
     reasons = [why_cannot_back_up(node) for node in view.all(Node) if node.runs_tasks]
     if reasons and all(reasons):
         return f"no node can run backups: {reasons[0]}"
+    managers = [node for node in view.all(Node) if node.role is NodeRole.MANAGER]
+    if managers and all(node.runs_tasks and why_cannot_back_up(node) for node in managers):
+        return f"no manager can verify backups: {why_cannot_back_up(managers[0])}"
     stores = sum(bool(peer_port(node.description)) for node in view.all(Node))
     if policy.destination == NODES_DESTINATION and stores < 2:
         return (
@@ -92,6 +95,8 @@ def list_cluster_warnings(view: View, policy: BackupPolicy) -> Iterator[str]:
     if nodes:
         names = ", ".join(node.name for node in nodes)
         yield f"volumes on {names} cannot be backed up: {why_cannot_back_up(nodes[0])}"
+    if managers := [node.name for node in nodes if node.role is NodeRole.MANAGER]:
+        yield f"all backups fail while {' or '.join(managers)} is the leader, which verifies them"
 
 
 def _describe_inconsistency(service: str) -> str:

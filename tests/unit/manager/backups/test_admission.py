@@ -12,7 +12,7 @@ from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.options.option import with_value
 from skep.domain.rows.backups import BackupDestination
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
@@ -74,6 +74,13 @@ def test_schedule_requires_suitable_nodes(count: int, restic: str, message: str)
         store.deploy(database(DATA))
     with pytest.raises(CallError, match=message):
         store.transact(lambda tx: set_policy(tx, DAILY, bytes(32)))
+
+
+def test_schedule_requires_restic_on_a_manager() -> None:
+    store = make_store()
+    store.transact(lambda tx: tx.create(node("m1", role=NodeRole.MANAGER)))
+    with pytest.raises(CallError, match="no manager can verify"):
+        store.deploy(database(DATA))
 
 
 def test_existing_settings_never_block_a_release() -> None:
