@@ -11,6 +11,9 @@ import msgspec
 from skep.domain.base import Struct
 from skep.domain.rows.images import Blob, Image
 
+READ_BYTES = 256 * 1024
+"""The size of the chunks in which the leader reads a blob."""
+
 
 class PushRequest(Struct, frozen=True, kw_only=True):
     """The client's first message for pushing images."""
@@ -31,6 +34,8 @@ class PushJob(Struct, frozen=True, kw_only=True):
     name: str
     readable: tuple[str, ...] = ()
     """Digests of the existing images from which the new image may reuse blobs."""
+    allow_reads: bool = False
+    """Whether `PushInput.read` is allowed. The leader sets it only for cluster backups."""
 
 
 class BlobPart(Struct, frozen=True, kw_only=True):
@@ -76,6 +81,8 @@ class PushInput(Struct, frozen=True, kw_only=True):
     """Like `find`, but by uncompressed digest, because engines compress the same layer
     differently.
     """
+    read: ReadBlobRequest | None = None
+    """Requests the next `READ_BYTES` of a blob. Clients cannot use it."""
 
 
 class PushOutput(Struct, frozen=True, kw_only=True):
@@ -96,6 +103,8 @@ class PushOutput(Struct, frozen=True, kw_only=True):
     """The layers that were found."""
     node: str = ""
     """ID of the node."""
+    data: bytes = b""
+    """The response to `PushInput.read`."""
 
 
 class LocateImageRequest(Struct, frozen=True, kw_only=True):

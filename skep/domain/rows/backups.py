@@ -14,6 +14,9 @@ SETTINGS_ID = "backups"
 CLUSTER_REPOSITORY = "cluster"
 """The path of the repository that holds the cluster's database and built-in images."""
 
+CLUSTER_FILE = "cluster.skep"
+"""The name of the database's file in a snapshot of the cluster."""
+
 CLUSTER_SERIES = "cluster"
 """The ID of the series that saves the cluster's database and built-in images."""
 

@@ -12,6 +12,7 @@ from skep.domain.base import replace
 from skep.domain.digest import Digest
 from skep.domain.manifest import config_of, layers_of, parse_references
 from skep.domain.messages.images import (
+    READ_BYTES,
     BlobEnd,
     BlobPart,
     Layer,
@@ -19,6 +20,7 @@ from skep.domain.messages.images import (
     PushInput,
     PushJob,
     PushOutput,
+    ReadBlobRequest,
 )
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected
@@ -95,6 +97,8 @@ class _Push:
             return PushOutput(blobs=(self._finish(request.end),))
         if request.manifest is not None:
             return PushOutput(blobs=self._add(request.manifest))
+        if request.read is not None:
+            return PushOutput(data=self._read(request.read))
         if request.layers:
             # This is the first request of a push, so a full node is detected before any data is
             # sent.
@@ -120,6 +124,16 @@ class _Push:
         """Delete incomplete uploads, which no other push can resume."""
         for part in self._uploads.values():
             self._scope.part(part).unlink(missing_ok=True)
+
+    def _read(self, request: ReadBlobRequest) -> bytes:
+        if not self._job.allow_reads:
+            raise Rejected("a push cannot read blobs")
+        try:
+            with self._scope.open(Digest(request.digest)) as file:
+                file.seek(request.offset)
+                return file.read(READ_BYTES)
+        except OSError as error:
+            raise Rejected(f"cannot read blob {request.digest}: {error}") from None
 
     def _part(self, upload: str) -> str:
         if upload not in self._uploads:
