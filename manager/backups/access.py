@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import Repository
-from skep.domain.rows.backups import BackupDestination, RepositoryLocation
-from skep.domain.spec.backups import NODES_DESTINATION
+from skep.domain.rows.backups import RepositoryLocation
+from skep.manager.backups.core.destinations import get_destination
 from skep.manager.backups.core.settings import derive_password, get_settings, is_cluster_repository
-from skep.manager.rpc.errors import failed_precondition
 from skep.manager.store.core.tables import View
 
 
@@ -36,13 +35,3 @@ def repository_for_manager(view: View, location: RepositoryLocation) -> Reposito
         credentials=destination.manager_credentials,
         node_id=location.node_id,
     )
-
-
-def get_destination(view: View, name: str) -> BackupDestination:
-    """Return a destination. Raises CallError if it does not exist."""
-    destination = view.get(BackupDestination, name)
-    if destination is None and name != NODES_DESTINATION:
-        raise failed_precondition(
-            f"backup destination {name!r} not found; add it with 'skep backup destination add'"
-        )
-    return destination or BackupDestination(id=name)

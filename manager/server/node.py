@@ -47,6 +47,7 @@ from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
+from skep.manager.server.backups import backups_child
 from skep.manager.server.mover import mover_child
 from skep.manager.server.tables import TableHandler
 from skep.manager.store.store import Store
@@ -120,6 +121,7 @@ class ManagerNode:
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes
+        self.components.optional_children.append(partial(backups_child, self._execs))
         # These actors are created once, because they hold no state that a restart would fix.
         children = (
             Child("leadership", self.components.mailbox, lambda: self.components),

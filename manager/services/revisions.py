@@ -377,10 +377,11 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
 def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether two specs produce the same tasks.
 
-    Labels are compared because templates may refer to them.
+    Labels are compared because templates may refer to them, and backup settings because their
+    commands run in the tasks.
     """
     task = replace(new.task, force_update=old.task.force_update)
-    return (old.labels, old.task) == (new.labels, task)
+    return (old.labels, old.backup, old.task) == (new.labels, new.backup, task)
 
 
 def _with_stop_policy_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:

@@ -151,6 +151,7 @@ STEPS = (
     "files",
     "hanging",
     "history",
+    "interrupted-backups",
     "lost-machine",
     "migrated-data",
     "misspelt",

@@ -16,7 +16,6 @@ from skep.domain.rows.backups import (
     BackupSeries,
     RepositoryLocation,
 )
-from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.manager.backups.core.retention import select_retained
 from skep.manager.backups.core.settings import get_settings
@@ -40,11 +39,6 @@ def list_backups(view: View, series_id: str) -> list[Backup]:
     """Return the backups of a series, oldest first."""
     backups = (backup for backup in view.all(Backup) if backup.series_id == series_id)
     return sorted(backups, key=lambda backup: backup.taken_at_ns)
-
-
-def is_gone(view: View, location: RepositoryLocation) -> bool:
-    """Return whether a repository was on a node that has been removed."""
-    return location.node_id is not None and view.get(Node, location.node_id) is None
 
 
 def find_latest_good(view: View, series_id: str) -> Backup | None:

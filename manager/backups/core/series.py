@@ -17,6 +17,7 @@ from skep.domain.spec.schedules import next_run_ns
 from skep.manager.backups.core import catalog
 from skep.manager.backups.core.coverage import Coverage, VolumeCopy, resolve_policy
 from skep.manager.backups.core.settings import get_settings
+from skep.manager.backups.core.stores import is_lost
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -148,7 +149,7 @@ def _tidy(tx: Transaction, volume_name: str, active_ids: Sequence[str]) -> None:
     """Retire the series that have no copy, and remove the backups that were lost with a node."""
     for series_id in [row.id for row in list_series(tx, volume_name)]:
         backups = catalog.list_backups(tx, series_id)
-        lost = [row for row in backups if catalog.is_gone(tx, row.repository)]
+        lost = [row for row in backups if is_lost(tx, row.repository)]
         for backup in lost[: catalog.REMOVALS_LIMIT]:
             tx.remove(Backup, backup.id)
         series = catalog.get_series(tx, series_id)

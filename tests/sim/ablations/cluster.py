@@ -42,6 +42,7 @@ from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
     addresses,
+    backups,
     budgets,
     data,
     disks,
@@ -526,6 +527,7 @@ ABLATIONS = {
     **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,
+    **backups.BACKUPS,
     **kills.KILLS,
     **permissions.PERMISSIONS,
     **budgets.BUDGETS,

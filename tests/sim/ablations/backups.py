@@ -1,0 +1,27 @@
+"""Ablations of scheduled backups."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.manager.backups import capture
+from skep.manager.backups.core import runs
+from tests.sim.ablations.ablation import Ablation
+
+
+def _save_without_waiting(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(capture.VolumeCapture, "_check_stopped", lambda *_: None)
+
+
+def _forget_pending_hooks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(runs, "set_pending_hooks", lambda *_: None)
+
+
+BACKUPS = {
+    "backups wait for tasks to exit": Ablation(
+        _save_without_waiting, "interrupted-backups", range(1), ("while a task runs",)
+    ),
+    "pending backup hooks are stored": Ablation(
+        _forget_pending_hooks, "interrupted-backups", range(1), ("was skipped",)
+    ),
+}
