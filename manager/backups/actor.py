@@ -93,7 +93,8 @@ class BackupScheduler(Reconciler):
         tasks = [task for _, task in self._active.values()]
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        if tasks:
+            await asyncio.wait(tasks)
 
     def _sync(self, tx: Transaction, volume_name: str) -> None:
         if not volume_name:

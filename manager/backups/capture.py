@@ -80,7 +80,7 @@ class VolumeCapture:
         return Captured(snapshot, BackupKind.FILES, taken_at_ns, had_writer)
 
     async def release(self) -> BackupFailed | None:
-        """Undo `lock` and `save`, however far they got. Return the failure of an `after` command."""
+        """Undo `lock` and `save`, however far they got. Return the failure of an `after` hook."""
         failure = None
         await self.context.commit(lambda tx: holds.release(tx, self.run_id))
         while pending := self._pending_hooks():

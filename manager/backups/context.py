@@ -1,4 +1,4 @@
-"""The environment of the leader's backup work: the store, and the I/O that the simulator replaces."""
+"""The environment of backup runs: the store, and the I/O that the simulator replaces."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ class BackupAttempt:
 
         await context.wait_for(check_connected, READY_LIMIT_S)
         self._damaged += await find_damage(context, series_id, location, read_data=False)
-        # Recovery finds `cluster-2` only if `cluster` exists, so even a lost repository is recreated.
+        # Recovery finds `cluster-2` only if `cluster` exists, so a lost repository is recreated.
         await context.backend.prepare(location)
         if self._series.repository != location:
             return await self._prepare(source_id)

@@ -89,7 +89,8 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
     """
     number = service.revision + 1
     task_revision = _task_revision(tx, service, spec, number)
-    if service.done_revision == service.task_revision and same_tasks(service.spec, spec):
+    is_restart = same_tasks(replace(service.spec, backup=spec.backup), spec)
+    if service.done_revision == service.task_revision and is_restart:
         # A one-shot service remains one when it is restarted.
         service = replace(service, done_revision=task_revision)
     return replace(

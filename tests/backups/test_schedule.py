@@ -6,6 +6,7 @@ import hmac
 import json
 import os
 import re
+import shlex
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +18,8 @@ from skep.client import FailedPrecondition
 from skep.domain.messages.catalog import RunBackupResponse
 from skep.domain.rows.backups import Backup, BackupSeries
 from tests.backups.conftest import MakeCluster
+from tests.pages import text
+from tests.pages.scenes import get_page_path
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import S3Server, s3_server
 
@@ -250,3 +253,14 @@ def test_scheduled_backup_is_readable_without_the_cluster(
         [*restic, "restore", backup.snapshot_id, "-t", tmp_path], env=environ, check=True
     )
     assert next(tmp_path.rglob("orders")).read_text() == "order\n"
+
+
+def test_documented_commands(make_cluster: MakeCluster, s3: S3Server) -> None:
+    shop = Shop(make_cluster(), s3)
+    shop.deploy(destination="nodes")
+    for step in text.read(get_page_path("backups.md")):
+        if step.text.startswith("skep backup "):
+            print(shop.skep(*shlex.split(step.text)[1:]))
+    statuses = {row["volume"]: row["status"] for row in shop.cluster.rows("backup", "status")}
+    assert statuses == {"": "ok", shop.volume: "ok"}
+    assert shop.backups[0].repository.node_id not in (None, shop.series.node_id)

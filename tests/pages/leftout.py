@@ -36,6 +36,7 @@ LEFT_OUT = {
     ("cli.md", "skep volume move *"): MOVES,
     ("storage.md", "gluster *"): GLUSTER,
     ("storage.md", "ss -K *"): GLUSTER,
+    ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
     (
         "backups.md",
         "skep volume restore shop_data shop_data.tar",

@@ -131,7 +131,9 @@ def _apply_policy(tx: Transaction, series: BackupSeries, policy: BackupPolicy) -
     if not policy.schedule:
         due_at_ns = 0 if series.volume else series.due_at_ns
         return replace(series, next_at_ns=0, due_at_ns=due_at_ns, overdue_at_ns=0)
-    is_due = 0 < series.next_at_ns <= tx.now_ns and not get_settings(tx).is_paused
+    is_due = 0 < series.next_at_ns <= tx.now_ns
+    if get_settings(tx).is_paused:
+        series, is_due = replace(series, overdue_at_ns=0), False
     if not is_due and (old.schedule, old.timezone) == (policy.schedule, policy.timezone):
         return series
     next_at_ns = next_run_ns(policy.schedule, policy.timezone, tx.now_ns) or 0

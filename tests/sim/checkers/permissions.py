@@ -15,6 +15,7 @@ from typing import Any
 from skep.domain.base import replace
 from skep.domain.identity import Caller, Identity, Role
 from skep.domain.rows.authority import Certificate, identity_id
+from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -198,6 +199,8 @@ class PermissionChecker:
                 return row.stack
             case Registry():
                 return row.name.partition("@")[0] if "@" in row.name else None
+            case BackupSeries():
+                return row.stack if row.volume else None
             case Image():
                 return row.name.partition("/")[0] if "/" in row.name else ""
             case Task() | Revision():

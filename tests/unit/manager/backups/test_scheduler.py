@@ -28,6 +28,7 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
 from skep.errors import CallError
+from skep.manager.authorization.core.permissions import check_service, stack_deployer
 from skep.manager.backups import api
 from skep.manager.backups.actor import BackupScheduler
 from skep.manager.backups.context import BackupContext
@@ -337,3 +338,12 @@ async def test_retention_periods_follow_the_time_zone(leader: Leader) -> None:
     assert select_retained(backups, Retention(daily=3), "UTC") == {"501", "30", "23"}
     assert select_retained(backups, Retention(daily=3), "Europe/Berlin") == {"501", "30", "22"}
     assert select_retained(backups, Retention(last=2, weekly=9), "UTC") == {"501", "500", "30"}
+
+
+@with_leader
+async def test_deployer_cannot_add_a_dump_to_a_privileged_service(leader: Leader) -> None:
+    before, _, _ = database(mount=Mount(kind=MountKind.BIND, source="/", target="/srv/host"))
+    after = replace(before, spec=replace(before.spec, backup=BackupSpec(dump="id")))
+    check_service(leader.view, stack_deployer("shop"), before, before)
+    with pytest.raises(CallError, match="only admins"):
+        check_service(leader.view, stack_deployer("shop"), before, after)
