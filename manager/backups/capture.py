@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupJob
-from skep.domain.rows.backups import BackupKind, RepositoryLocation
+from skep.domain.rows.backups import BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
-from skep.manager.backups.context import BackupContext, SavedSnapshot
+from skep.manager.backups.context import POLL_S, BackupContext, SavedSnapshot
 from skep.manager.backups.core import catalog, runs, sources
 from skep.manager.backups.core.coverage import VolumeCopy
 from skep.manager.backups.core.runs import BackupFailed
@@ -61,9 +62,7 @@ class VolumeCapture:
                 await self._set_hooks((*self._pending_hooks(), name))
             await self._run_hook(task, "before")
         if copy.spec.stop and not job.command:
-            await context.commit(
-                lambda tx: holds.hold_volume(tx, copy.volume.id, self.run_id, node_id=copy.node_id)
-            )
+            await context.commit(lambda tx: runs.stop_tasks(tx, self.series_id, copy))
             await context.wait_for(partial(self._check_stopped, copy, node_id), STOP_LIMIT_S)
         if (latest := catalog.find_latest_good(context.view, self.series_id)) is not None:
             parent = latest.snapshot_id if latest.repository == location else ""
@@ -77,13 +76,39 @@ class VolumeCapture:
         if job.command:
             return Captured(snapshot, BackupKind.DUMP, taken_at_ns)
         had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns)
+        if copy.spec.stop:
+            await self._hand_over()
         return Captured(snapshot, BackupKind.FILES, taken_at_ns, had_writer)
+
+    async def _hand_over(self) -> None:
+        """Keep the service stopped until the run of its next volume holds it too.
+
+        Otherwise, the volumes of one database would be saved in different states.
+        """
+        context, view = self.context, self.context.view
+        series = catalog.get_series(view, self.series_id)
+        if (successor := runs.find_successor(view, series, context.store.wall_ns)) is None:
+            return
+
+        def check_taken_over() -> None:
+            row = view.get(BackupSeries, successor.id)
+            if row is None or row.attempted_at_ns != successor.attempted_at_ns:
+                return
+            if row.run is None or not row.run.has_stopped:
+                raise NotReady("the next backup has not started")
+
+        await context.commit(lambda tx: runs.set_successor(tx, self.series_id, successor.id))
+        with contextlib.suppress(NotReady):
+            await context.wait_for(check_taken_over, READY_LIMIT_S)
+        await context.commit(lambda tx: runs.set_successor(tx, self.series_id, ""))
 
     async def release(self) -> BackupFailed | None:
         """Undo `lock` and `save`, however far they got. Return the failure of an `after` hook."""
         failure = None
         await self.context.commit(lambda tx: holds.release(tx, self.run_id))
         while pending := self._pending_hooks():
+            while self._is_held(pending[-1]):
+                await self.context.env.clock.sleep(POLL_S)
             try:
                 find_task = partial(self._find_hook_task, pending[-1])
                 if task := await self.context.wait_for(find_task, RESTART_LIMIT_S):
@@ -129,6 +154,14 @@ class VolumeCapture:
         if node is None:
             return "the volume's node was removed"
         return f"node {node.name} is down" if node.state is NodeState.DOWN else ""
+
+    def _is_held(self, service_name: str) -> bool:
+        """Return whether the backup of another volume keeps a service stopped."""
+        service = self.context.view.named(Service, service_name)
+        run_ids = {row.run.id for row in self.context.view.all(BackupSeries) if row.run}
+        return service is not None and any(
+            hold.operation_id in run_ids and not hold.is_released for hold in service.holds
+        )
 
     def _pending_hooks(self) -> tuple[str, ...]:
         run = catalog.get_series(self.context.view, self.series_id).run

@@ -44,15 +44,20 @@ class Shop:
     def skep(self, *words: str) -> str:
         return self.cluster.skep(*words, within_s=WITHIN_S)
 
-    def deploy(self, driver: str = "local", **options: Any) -> None:
+    def deploy(self, driver: str = "local", volumes: str = "data", **options: Any) -> None:
         service = {
             "command": ["sleep", "infinity"],
-            "volumes": ["data:/srv/data"],
+            "volumes": [f"{name}:/srv/{name}" for name in volumes.split()],
             "x-backup": {"destination": self.name, "keep": {"last": 1}, **options},
         }
         file = self.cluster.home / f"{self.name}.yml"
         file.write_text(
-            json.dumps({"services": {"db": service}, "volumes": {"data": {"driver": driver}}})
+            json.dumps(
+                {
+                    "services": {"db": service},
+                    "volumes": {name: {"driver": driver} for name in volumes.split()},
+                }
+            )
         )
         self.skep("stack", "deploy", "-c", str(file), self.name)
         self.shell("test -e orders || echo order > orders")
@@ -160,7 +165,9 @@ def test_damaged_pack_is_reported(shop: Shop, is_reused: bool) -> None:
     pack = shop.list_files("data")[-1]
     content = bytearray(pack.read_bytes())
     content[1000] ^= 1
+    shop.s3.stop()
     pack.write_bytes(content)
+    shop.s3.start()
     if not is_reused:
         shop.shell("echo changed > orders")
     assert "1 of the earlier backups" in (shop.fail() if is_reused else shop.fail("--check"))
@@ -198,6 +205,14 @@ def test_retention_frees_a_full_destination(
     assert shop.backups == good
     shop.deploy(keep={"last": 1}, destination=destination)
     assert shop.back_up() not in good
+
+
+def test_volumes_of_a_service_are_saved_during_one_stop(shop: Shop) -> None:
+    shop.deploy(volumes="data wal index", stop=True, **HOOKS)
+    backups = shop.cluster.sdk.backups.wait(shop.cluster.sdk.backups.start(shop.name))
+    assert [backup.is_possibly_inconsistent for backup in backups] == [False] * 3
+    assert shop.shell("cat hooks").split() == ["before", "after"]
+    assert len(shop.cluster.tasks(shop.service)) == 2
 
 
 def test_killed_agent_fails_the_backup_and_the_service_restarts(shop: Shop) -> None:

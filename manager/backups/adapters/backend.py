@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 
@@ -16,7 +17,7 @@ from skep.explain.text import printable
 from skep.manager.backups.access import repository_for_manager, repository_for_worker
 from skep.manager.backups.cluster import save_cluster
 from skep.manager.backups.context import SavedSnapshot
-from skep.manager.backups.core.runs import ERROR_LIMIT, BackupFailed, RepositoryDamaged
+from skep.manager.backups.core.runs import ERROR_LIMIT, RUNS_LIMIT, BackupFailed, RepositoryDamaged
 from skep.manager.backups.core.sources import RunningTask
 from skep.manager.backups.jobs import run_job
 from skep.manager.backups.store_jobs import connect_repository, run_store_job
@@ -31,6 +32,8 @@ class ResticBackend:
 
     def __init__(self, execs: ExecProxy) -> None:
         self._execs = execs
+        # The volumes of a stopped service are exempt from the limit on runs.
+        self._readers = asyncio.Semaphore(RUNS_LIMIT + 1)
 
     def is_connected(self, node_id: NodeId) -> bool:
         sessions = self._execs.leader.dispatcher
@@ -79,11 +82,11 @@ class ResticBackend:
         return SavedSnapshot(saved.snapshot_id, saved.image_snapshot_ids, saved.problem)
 
     async def read_back(self, location: RepositoryLocation, snapshot_id: str) -> int:
-        async with self._open(location) as restic:
+        async with self._readers, self._open(location) as restic:
             return await restic.read_back(snapshot_id)
 
     async def is_intact(self, location: RepositoryLocation) -> bool:
-        async with self._open(location) as restic:
+        async with self._readers, self._open(location) as restic:
             with contextlib.suppress(ResticError):
                 await restic.check()
                 return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.backups import (
@@ -19,7 +19,9 @@ from skep.domain.rows.backups import (
 from skep.domain.rows.objects import Service
 from skep.domain.spec.backups import NODES_DESTINATION
 from skep.manager.backups.core import catalog
+from skep.manager.backups.core.coverage import VolumeCopy
 from skep.manager.backups.core.destinations import get_destination
+from skep.manager.backups.core.series import find_copy
 from skep.manager.backups.core.settings import ensure_recovery_key, get_settings
 from skep.manager.backups.core.stores import choose_store
 from skep.manager.resources.core import holds
@@ -68,12 +70,42 @@ def has_capacity(view: View, series: BackupSeries, active: Sequence[BackupSeries
         service = view.named(Service, row.service)
         return "" if service is None else service.owner
 
+    if _find_predecessor(view, series.id, active) is not None:
+        return True
     others = [row for row in active if row.volume]
     return not series.volume or (
         len(others) < RUNS_LIMIT
         and sum(owner_of(row) == owner_of(series) for row in others) < RUNS_PER_OWNER
         and all(row.service != series.service and row.volume != series.volume for row in others)
     )
+
+
+def _find_predecessor(
+    view: View, series_id: str, candidates: Iterable[BackupSeries]
+) -> BackupRun | None:
+    rows = filter(None, (view.get(BackupSeries, row.id) for row in candidates))
+    return next((row.run for row in rows if row.run and row.run.next_series_id == series_id), None)
+
+
+def find_successor(view: View, series: BackupSeries, now_ns: int) -> BackupSeries | None:
+    """Return a pending series that needs the same tasks stopped. Each is saved once per stop."""
+    assert series.run is not None, series.id
+    for row in view.all(BackupSeries):
+        is_same_node = row.node_id == series.node_id or None in (row.node_id, series.node_id)
+        if row.service != series.service or not is_same_node or row.run is not None:
+            continue
+        if pending_since_ns(row, now_ns) and row.attempted_at_ns < series.run.batch_started_at_ns:
+            copy = find_copy(view, row)
+            if copy is not None and copy.spec.stop and not holds.busy_reason(copy.volume):
+                return row
+    return None
+
+
+def set_successor(tx: Transaction, series_id: str, next_series_id: str) -> None:
+    """Let another series start before this run releases its service. "" withdraws that."""
+    series = catalog.get_series(tx, series_id)
+    assert series.run is not None, series_id
+    tx.update(replace(series, run=replace(series.run, next_series_id=next_series_id)))
 
 
 def must_wait_for_volumes(view: View, cluster: BackupSeries, now_ns: int) -> bool:
@@ -94,7 +126,9 @@ def start(tx: Transaction, series_id: str, run_id: str, entropy: bytes) -> bool:
     if get_settings(tx).is_paused or not pending_since_ns(series, tx.now_ns):
         return False
     ensure_recovery_key(tx, entropy)
-    run = BackupRun(id=run_id, started_at_ns=tx.now_ns)
+    previous = _find_predecessor(tx, series_id, tx.all(BackupSeries))
+    batch_at_ns = tx.now_ns if previous is None else previous.batch_started_at_ns
+    run = BackupRun(id=run_id, started_at_ns=tx.now_ns, batch_started_at_ns=batch_at_ns)
     tx.update(replace(series, run=run, applied_policy=series.policy))
     # A shorter retention must be able to free space on a full destination.
     catalog.expire(tx, series_id)
@@ -148,6 +182,14 @@ def _check_catalog_size(view: View, series: BackupSeries) -> None:
             f"the stack has reached the limit of {BACKUPS_PER_STACK} backups; reduce 'keep', or "
             "delete backups with 'skep backup rm'"
         )
+
+
+def stop_tasks(tx: Transaction, series_id: str, copy: VolumeCopy) -> None:
+    """Stop the tasks that use a copy. Raises CallError if they must not be stopped now."""
+    series = catalog.get_series(tx, series_id)
+    assert series.run is not None, series_id
+    holds.hold_volume(tx, copy.volume.id, series.run.id, node_id=copy.node_id)
+    tx.update(replace(series, run=replace(series.run, has_stopped=True)))
 
 
 def set_pending_hooks(tx: Transaction, series_id: str, services: tuple[str, ...]) -> None:

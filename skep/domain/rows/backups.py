@@ -110,6 +110,12 @@ class BackupRun(Struct, frozen=True, kw_only=True):
     started_at_ns: int
     hook_services: tuple[str, ...] = ()
     """The services in which the `after` command still has to run."""
+    has_stopped: bool = False
+    """Whether the run has requested the stop of the volume's tasks."""
+    batch_started_at_ns: int = 0
+    """When the first run started, if several volumes are saved during one stop of their service."""
+    next_series_id: str = ""
+    """The series that takes over the stopped service from this run."""
 
 
 class BackupGarbage(Struct, frozen=True, kw_only=True):
