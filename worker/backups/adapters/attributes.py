@@ -33,15 +33,18 @@ _TAGS_BY_PREFIX = {
     "user.": "user-xattrs",
     "trusted.": "trusted-xattrs",
     "security.": "security-xattrs",
+    "security.capability": "capabilities",
     "system.posix_acl_": "acls",
 }
 # In the kernel's format: version 2, and read access for the owner, the group, the mask and others.
 _ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", tag, 4, -1) for tag in (1, 4, 16, 32))
+_NO_CAPABILITIES = struct.pack("<I16x", 0x02000000)
 # For each tag, a description and an attribute that the file system must accept.
 _PROBES = {
     "user-xattrs": ("extended attributes", "user.skep", b"1"),
     "trusted-xattrs": ("trusted extended attributes", "trusted.skep", b"1"),
-    "security-xattrs": ("capabilities or security attributes", "security.skep", b"1"),
+    "security-xattrs": ("security attributes", "security.skep", b"1"),
+    "capabilities": ("capabilities", "security.capability", _NO_CAPABILITIES),
     "acls": ("ACLs", "system.posix_acl_access", _ACL),
     _LARGE_XATTRS: ("large extended attributes", "user.skep", bytes(_BLOCK_BYTES)),
 }
@@ -102,9 +105,11 @@ def check_support(directory: str, tags: Collection[str], version: tuple[int, ...
         )
     for tag in sorted(_PROBES.keys() & tags):
         description, name, value = _PROBES[tag]
-        with tempfile.TemporaryFile(dir=directory) as file:
+        # GlusterFS cannot set attributes on an unlinked file.
+        with tempfile.NamedTemporaryFile(dir=directory) as file:
             try:
                 os.setxattr(file.fileno(), name, value)
+                os.getxattr(file.fileno(), name)
             except OSError as error:
                 raise Rejected(
                     f"the backup has files with {description}, which this node cannot set in the "

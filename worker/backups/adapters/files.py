@@ -141,9 +141,8 @@ def _resolve(directory: str) -> str:
 
 def _prepare_change_detection(request: HelperRequest, directory: str) -> tuple[Path, range]:
     """Return the volume's path, and when its parent snapshot was saved if that can be relied on."""
-    path, filesystems = Path(_resolve(directory)), mounts.list_mounts()
-    filesystem = next(filter(None, map(filesystems.get, (path, *path.parents))), "")
-    if filesystem in _RELIABLE_FILESYSTEMS:
+    path = Path(_resolve(directory))
+    if mounts.find_filesystem(directory) in _RELIABLE_FILESYSTEMS:
         mounts.sync_filesystem(directory)
         with contextlib.suppress(OSError, ValueError):
             start, end, snapshot_id = _period_file(request).read_text().split()

@@ -7,14 +7,17 @@ and what it needs for connecting. It has no /proc, which would expose its creden
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import re
 import shutil
+import stat
 from pathlib import Path
 
 from skep.restic.backend import find_executable
 from skep.restic.runner import CONFINED_EXECUTABLE
+from skep.runtime.beneath import walk_beneath
 
 DATA = "/data"
 """The path of the volume in restic's root directory, and in snapshots."""
@@ -82,6 +85,28 @@ def list_mounts() -> dict[Path, str]:
         path = re.sub(rb"\\([0-7]{3})", lambda octal: bytes((int(octal[1], 8),)), fields[4])
         types[Path(os.fsdecode(path))] = os.fsdecode(fields[fields.index(b"-") + 1])
     return types
+
+
+def find_filesystem(directory: str) -> str:
+    """Return the type of the file system that contains `directory`."""
+    path, types = Path(directory).resolve(), list_mounts()
+    return next(filter(None, map(types.get, (path, *path.parents))), "")
+
+
+def sync_tree(directory: str) -> None:
+    """Make everything in `directory` durable."""
+    sync_filesystem(directory)
+    if not find_filesystem(directory).startswith("fuse"):
+        return
+    # The kernel does not pass syncfs on to FUSE servers such as GlusterFS.
+    for entry in walk_beneath(directory):
+        with contextlib.ExitStack() as stack:
+            handle = os.open(entry.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=entry.parent_fd)
+            stack.callback(os.close, handle)
+            if stat.S_IFMT(os.fstat(handle).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
+                fd = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY)
+                stack.callback(os.close, fd)
+                os.fsync(fd)
 
 
 def sync_filesystem(directory: str) -> None:

@@ -24,7 +24,7 @@ from pathlib import Path
 from skep.errors import Rejected
 from skep.runtime.beneath import open_beneath
 from skep.worker.backups.adapters.attributes import apply_attributes, read_xattrs
-from skep.worker.backups.adapters.mounts import sync_filesystem
+from skep.worker.backups.adapters.mounts import sync_tree
 from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE, delete, restore_workspace
 
 # An operation ID cannot start with this prefix.
@@ -97,7 +97,7 @@ class Workspace:
                 raise Rejected("the snapshot is not a backup of a volume's files")
             os.rename(f"{extracted}/{names[0]}", f"{directory}/new")
             try:
-                sync_filesystem(self._open(directory, "new"))
+                sync_tree(self._open(directory, "new"))
             except NotADirectoryError:
                 raise Rejected("the snapshot is not a backup of a volume's files") from None
         elif _exists(self._volume):

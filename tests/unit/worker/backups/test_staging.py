@@ -29,7 +29,7 @@ NEW: Tree = (0o711, {"both": "new", "new": "new"})
 
 @pytest.fixture(autouse=True)
 def _skip_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staging, "sync_filesystem", lambda _: None)
+    monkeypatch.setattr(staging, "sync_tree", lambda _: None)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
