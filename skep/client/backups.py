@@ -80,7 +80,7 @@ class Backups(ResourceClient):
         ]
         backups = {
             backup.series_id: backup
-            for backup in (await self.list()).backups
+            for backup in reversed((await self.list()).backups)
             if backup.series_id in started.series_ids and backup.taken_at_ns >= since_ns
         }
         if failures or len(backups) < len(started.series_ids):
