@@ -201,7 +201,7 @@ def test_retention_frees_a_full_destination(
         shop.back_up()
     good = shop.backups
     shop.shell(rewrite)
-    print(shop.fail())
+    assert ("PutObject" if kind == "s3" else "limit of 12.0 MiB") in shop.fail()
     assert shop.backups == good
     shop.deploy(keep={"last": 1}, destination=destination)
     assert shop.back_up() not in good
@@ -275,7 +275,7 @@ def test_documented_commands(make_cluster: MakeCluster, s3: S3Server) -> None:
     shop.deploy(destination="nodes")
     for step in text.read(get_page_path("backups.md")):
         if step.text.startswith("skep backup "):
-            print(shop.skep(*shlex.split(step.text)[1:]))
+            shop.skep(*shlex.split(step.text)[1:])
     statuses = {row["volume"]: row["status"] for row in shop.cluster.rows("backup", "status")}
     assert statuses == {"": "ok", shop.volume: "ok"}
     assert shop.backups[0].repository.node_id not in (None, shop.series.node_id)

@@ -59,8 +59,12 @@ class ResticBackend:
 
     async def prepare(self, location: RepositoryLocation) -> None:
         async with self._open(location) as restic:
-            if not await restic.init():
+            try:
                 await restic.unlock(remove_all=True)
+            except ResticError as error:
+                if error.failure is not Failure.MISSING:
+                    raise
+                await restic.init()
 
     async def list_snapshots(self, location: RepositoryLocation) -> Mapping[str, Collection[str]]:
         async with self._open(location) as restic:

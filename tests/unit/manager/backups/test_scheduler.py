@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from skep.domain.base import SECOND_NS, NodeId, VolumeId, pairs, replace
+from skep.domain.base import SECOND_NS, NodeId, StackId, VolumeId, pairs, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
-from skep.domain.messages.catalog import RunBackupRequest
+from skep.domain.messages.catalog import ListBackupsRequest, RunBackupRequest
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.rows.backups import Backup, BackupDestination, BackupHealth, BackupSeries
 from skep.domain.rows.objects import (
@@ -22,9 +23,11 @@ from skep.domain.rows.objects import (
     Volume,
     VolumeLocation,
 )
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
-from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
 from skep.errors import CallError
@@ -32,7 +35,7 @@ from skep.manager.authorization.core.permissions import check_service, stack_dep
 from skep.manager.backups import api
 from skep.manager.backups.actor import BackupScheduler
 from skep.manager.backups.context import BackupContext
-from skep.manager.backups.core import runs
+from skep.manager.backups.core import catalog, runs
 from skep.manager.backups.core.coverage import Coverage
 from skep.manager.backups.core.health import list_health
 from skep.manager.backups.core.retention import select_retained
@@ -347,3 +350,39 @@ async def test_deployer_cannot_add_a_dump_to_a_privileged_service(leader: Leader
     check_service(leader.view, stack_deployer("shop"), before, before)
     with pytest.raises(CallError, match="only admins"):
         check_service(leader.view, stack_deployer("shop"), before, after)
+
+
+@with_leader
+async def test_previews_are_not_backed_up(leader: Leader) -> None:
+    stack = Stack(id=StackId("shop"), name="shop", spec=StackSpec(name="shop"), expires_at_ns=1)
+    await leader.put(stack, *database(BackupSpec(policy=HOURLY)))
+    await leader.pass_full_hour()
+    assert (leader.backend.steps, leader.list_gaps()) == ([], [])
+
+
+@with_leader
+async def test_nothing_is_deleted_during_a_restore(leader: Leader) -> None:
+    await leader.back_up()
+    first = leader.backups[0]
+    with mock.patch.object(catalog, "list_in_use", return_value={first.id}):
+        await leader.back_up(3)
+        assert first in leader.backups
+        assert "forget" not in leader.backend.steps
+    await leader.back_up()
+    assert len(leader.snapshots) == 2
+
+
+@with_leader
+async def test_only_deployers_of_the_stack_see_command_output(leader: Leader) -> None:
+    leader.backend.failing = {"after db"}
+    await leader.back_up()
+    for role, stack, expected in (
+        (UserRole.DEPLOYER, "shop", ["task output"]),
+        (UserRole.VIEWER, "shop", [""]),
+        (UserRole.DEPLOYER, "other", []),
+    ):
+        user = User(id="anna", role=role, stacks=(stack,))
+        context = mock.Mock(env=leader.env, store=leader.store, user=user)
+        response = await api.list_backups(context, ListBackupsRequest())
+        assert [row.error_detail for row in response.series] == expected
+        assert len(response.backups) == len(response.uncovered) == len(expected)
