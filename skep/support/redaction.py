@@ -31,7 +31,7 @@ _PUBLIC_FIELDS = _NAMES | _words(
 _MAPS_WITH_PUBLIC_KEYS = _words("env labels driver_options log_options")
 _FREE_TEXT = _words(
     """message error check_error reason failure problem problems text note refusal subject
-    differences disk_problem disk_warning image_problem budget_wait"""
+    differences disk_problem disk_warning image_problem budget_wait cleanup_error warnings"""
 )
 
 _LOG_KEYS = _words(

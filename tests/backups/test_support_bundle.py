@@ -7,8 +7,13 @@ import json
 import tarfile
 from pathlib import Path
 
+import pytest
+
+from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
+from skep.domain.spec.backups import BackupPolicy
 from tests.backups.conftest import MakeCluster
 from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.s3 import S3Server
 
 STACK = """
 name: shop
@@ -17,7 +22,7 @@ services:
     command: [sh, -c, "sleep 3600 # canary-argument"]
     environment: {PASSWORD: canary-environment}
     volumes: ["data:/data"]
-    x-backup: {before: echo canary-hook}
+    x-backup: {before: echo canary-hook, dump: "echo canary-dump >&2; false", restore: canary}
     deploy: {labels: {auth: canary-label}}
   leaky:
     command: [sh, -c, "echo canary-output; sleep 3600"]
@@ -42,7 +47,7 @@ def collect(cluster: LocalCluster, path: Path, secrets: list[str]) -> dict[str, 
     return files
 
 
-def plant_secrets(cluster: LocalCluster, directory: Path) -> list[str]:
+def plant_secrets(cluster: LocalCluster, s3: S3Server, directory: Path) -> list[str]:
     """Store a canary wherever users put secrets, and return the secrets that Skep generated."""
     (directory / "value").write_text("canary-file")
     for kind in ("secret", "config"):
@@ -56,12 +61,26 @@ def plant_secrets(cluster: LocalCluster, directory: Path) -> list[str]:
         return "canary-check" in statuses and "canary-executable" in statuses
 
     eventually(has_leaks, 60)
-    return [cluster.skep("join-token", "worker", "-q").strip(), cluster.sdk.autolock.enable()]
+    cluster.sdk.registries.login("registry.example.com", "canary-user", "canary-password")
+    keys = BackupCredentials(user=s3.manager.access_key, secret=s3.manager.secret_key)
+    endpoint = BackupEndpoint(url=s3.url("canary-path"))
+    cluster.sdk.backup_destinations.add("offsite", endpoint, keys, shared_credentials=True)
+    cluster.sdk.backup_policy.set(BackupPolicy(destination="offsite"))
+    assert "canary-dump" in cluster.run("backup", "run", "shop", within_s=240).stderr
+    return [
+        *s3.manager,
+        cluster.sdk.backup_policy.recovery_key(),
+        cluster.skep("join-token", "worker", "-q").strip(),
+        cluster.sdk.autolock.enable(),
+    ]
 
 
-def test_bundle_is_redacted_and_survives_outages(make_cluster: MakeCluster, tmp_path: Path) -> None:
+@pytest.mark.timeout(600)
+def test_bundle_is_redacted_and_survives_outages(
+    make_cluster: MakeCluster, s3: S3Server, tmp_path: Path
+) -> None:
     cluster = make_cluster(managers=3)
-    secrets = plant_secrets(cluster, tmp_path)
+    secrets = plant_secrets(cluster, s3, tmp_path)
     assert any("canary" in log.read_text() for log in cluster.home.glob("*/logs/*.log"))
 
     files = collect(cluster, tmp_path / "healthy.tar.gz", secrets)
