@@ -53,10 +53,10 @@ def check_services(
         return ("previews are not backed up; x-backup schedules are ignored",) * any(schedules)
     warnings: list[str] = []
     for field, spec in specs.items():
-        if spec.backup is not None and spec.backup.is_disabled:
-            continue
         if spec.backup is not None and _is_new(tx, row, spec):
             _check_service(tx, stack, spec, spec.backup, f"{field}.backup")
+        if spec.backup is not None and spec.backup.is_disabled:
+            continue
         warnings += _list_bind_warnings(tx, spec)
         warnings += list_warnings(tx, stack, spec)
     return tuple(dict.fromkeys(warnings))
@@ -120,6 +120,9 @@ def _is_new(view: View, stack: Stack | None, spec: ServiceSpec) -> bool:
 def _check_service(
     tx: Transaction, stack: str, spec: ServiceSpec, backup: BackupSpec, field: str
 ) -> None:
+    _require_upgraded(tx)
+    if backup.is_disabled:
+        return
     policy = resolve_policy(backup.policy, get_settings(tx).policy)
     problem = _find_volume_problem(tx, spec, backup)
     if backup.policy.schedule or backup.policy.destination:
@@ -128,6 +131,14 @@ def _check_service(
         problem = problem or _find_excess(backup.policy)
     if problem:
         raise failed_precondition(f"{field}: {problem}", field)
+
+
+def _require_upgraded(view: View) -> None:
+    """Raise CallError if a manager would drop the settings from its copy of the spec."""
+    for node in view.all(Node):
+        has_agent = node.role is NodeRole.MANAGER and node.description.attributes
+        if has_agent and why_cannot_back_up(node, needs_restic=False):
+            raise failed_precondition(f"x-backup requires an upgrade of manager {node.name}")
 
 
 def _find_volumes(view: View, spec: ServiceSpec) -> dict[str, tuple[str, bool]]:
