@@ -23,6 +23,7 @@ from skep.manager.backups.core.coverage import Coverage
 from skep.manager.backups.core.health import list_health
 from skep.manager.backups.core.series import sync_cluster, sync_volume
 from skep.manager.backups.core.settings import get_settings
+from skep.manager.backups.core.stores import why_unavailable
 from skep.manager.control.lazy import ApiContext
 from skep.manager.control.pauses import with_pauses
 from skep.manager.resources.core.find import find
@@ -49,7 +50,11 @@ async def list_backups(context: ApiContext, request: ListBackupsRequest) -> List
     }
     health = [row for row in list_health(view, context.store.wall_ns) if row.series_id in series]
     backups = () if request.status_only else view.all(Backup)
-    visible = (backup for backup in backups if backup.series_id in series)
+    visible = (
+        replace(backup, unavailable_reason=why_unavailable(view, backup.repository))
+        for backup in backups
+        if backup.series_id in series
+    )
     selected = (gap for gap in gaps if ref in ("", gap.name, gap.stack, gap.service))
     return ListBackupsResponse(
         series=tuple(series[row.series_id] for row in health),

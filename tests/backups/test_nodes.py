@@ -88,7 +88,6 @@ def test_full_store(make_cluster: MakeCluster, tmp_path: Path) -> None:
 
 def test_lost_store(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(workers=3)
-    cluster.skep("node", "update", "m1", "--availability=drain")
     file = deploy(cluster, "shop")
     back_up(cluster, "shop")
     [(store, repository)] = find_repositories(cluster, "shop").items()

@@ -99,6 +99,10 @@ def sync_cluster(tx: Transaction) -> None:
 def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSeries:
     if series.volume and not copy.is_lost and _has_lost_data(tx, series, copy):
         catalog.pin_latest(tx, series.id)
+    store_id = None if series.repository is None else series.repository.node_id
+    if store_id is not None and store_id == copy.node_id != series.node_id:
+        # The volume has moved to the node that stores its backups, which no longer protect it.
+        series = catalog.schedule_replacement(series, tx.now_ns)
     slots = [slot for name, slot in copy.slots if name == copy.service.name]
     return replace(
         series,

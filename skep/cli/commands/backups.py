@@ -47,6 +47,7 @@ def _format_time(at_s: float | None) -> str:
 
 def _describe_backup(backup: Backup) -> str:
     marks = (
+        (f"unavailable ({backup.unavailable_reason})", bool(backup.unavailable_reason)),
         ("damaged", backup.is_damaged),
         ("possibly inconsistent", backup.is_possibly_inconsistent),
         ("pinned", backup.is_pinned),
@@ -60,6 +61,7 @@ def _describe_series(row: _SeriesRow) -> str:
         ("damaged", row.health.is_damaged),
         ("failed", row.health.is_failed),
         ("overdue", row.health.is_overdue),
+        ("unavailable", row.health.is_unavailable),
         ("inactive", row.series.policy is None),
         ("no backup yet", row.health.last_good_at_ns is None),
     )
@@ -77,6 +79,7 @@ _BACKUP_FIELDS: Fields[_BackupRow] = (
     Field("status", "STATUS", lambda row: _describe_backup(row.backup)),
     Field("stack", "", lambda row: row.series.stack),
     Field("repository", "", lambda row: row.backup.repository.path),
+    Field("node_id", "", lambda row: row.backup.repository.node_id),
     Field("snapshot", "", lambda row: row.backup.snapshot_id),
 )
 

@@ -202,6 +202,8 @@ class Backup(Object, frozen=True, kw_only=True):
     """Whether retention skips this backup, because the volume was lost or recreated after it."""
     image_snapshot_ids: tuple[str, ...] = ()
     """For the cluster, the snapshots of the built-in images, which its backups share."""
+    unavailable_reason: str = ""
+    """Why the node that stores the backup cannot serve it. Set only in API responses."""
 
 
 class BackupHealth(Struct, frozen=True, kw_only=True):
@@ -216,7 +218,7 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     node_id: NodeId | None = None
     is_scheduled: bool = False
     last_good_at_ns: int | None = None
-    """When the latest undamaged backup started."""
+    """When the latest undamaged, available backup started."""
     is_failed: bool = False
     """Whether the latest run or cleanup failed."""
     is_overdue: bool = False
@@ -224,6 +226,8 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     """Whether corruption was found, and no good backup has been made since."""
     reason: str = ""
     """A description of all problems, without task output or credentials."""
+    is_unavailable: bool = False
+    """Whether the latest undamaged backup is on a node that cannot serve it."""
 
 
 class UncoveredData(Struct, frozen=True, kw_only=True):

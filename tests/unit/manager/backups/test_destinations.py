@@ -27,6 +27,7 @@ from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy, BackupSpec
 from skep.errors import CallError, Rejected
 from skep.manager.backups.core import destinations
+from skep.manager.backups.core.health import list_health
 from skep.manager.backups.core.stores import choose_store, why_unavailable
 from tests.unit.manager.build import node, service, service_spec
 from tests.unit.manager.control.memorystore import MemoryStore
@@ -167,3 +168,21 @@ def test_unusable_store(others: tuple[Node, ...], reason: str, is_readable: bool
     with pytest.raises(CallError, match=reason):
         choose_store(view, N1, N2)
     assert (why_unavailable(view, replace(LOCATION, node_id=N2)) == "") is is_readable
+
+
+def test_backup_on_a_down_node_is_not_the_latest_good_backup() -> None:
+    backups = (
+        Backup(
+            id=node_id,
+            series_id="s",
+            kind=BackupKind.FILES,
+            repository=replace(LOCATION, node_id=node_id),
+            snapshot_id="0",
+            taken_at_ns=at_ns,
+        )
+        for node_id, at_ns in ((N1, 1), (N2, 2))
+    )
+    store = store_with(peer(N1), peer(N2, state=NodeState.DOWN), BackupSeries(id="s"), *backups)
+    [health] = list_health(store.tables, 3)
+    assert (health.last_good_at_ns, health.is_unavailable) == (1, True)
+    assert health.reason == "the latest backup is stored on node n2, which is down"
