@@ -113,9 +113,13 @@ def test_lost_store(make_cluster: MakeCluster) -> None:
 
 
 def read_resources(pid: int) -> tuple[int, int]:
-    """Return a process's peak memory in MiB, and its number of file descriptors."""
+    """Return a process's peak memory in MiB, and its number of file descriptors.
+
+    gRPC connections are not counted, because they stay open until the next garbage collection.
+    """
+    sockets = subprocess.check_output(("ss", "-tanp", "sport = :7410 or dport = :7410"), text=True)
     [peak_kib] = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(peak_kib) // 1024, len(os.listdir(f"/proc/{pid}/fd"))
+    return int(peak_kib) // 1024, len(os.listdir(f"/proc/{pid}/fd")) - sockets.count(f"pid={pid},")
 
 
 def test_sustained_transfer_uses_bounded_resources(make_cluster: MakeCluster) -> None:
@@ -129,9 +133,23 @@ def test_sustained_transfer_uses_bounded_resources(make_cluster: MakeCluster) ->
     back_up(cluster, "shop")
     eventually(
         lambda: all(read_resources(pid)[1] <= before[name][1] + 2 for name, pid in pids.items()),
-        WAIT_S,
+        60.0,
         "connections to close",
     )
     for name, pid in pids.items():
         print(name, before[name], read_resources(pid))
         assert read_resources(pid)[0] < before[name][0] + 100, name
+
+
+def test_move_to_the_store_and_cluster_backup(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    deploy(cluster, "shop")
+    cluster.skep("service", "update", "shop_db", "--constraint-rm=node.hostname == w1")
+    cluster.skep("backup", "policy", "set", "--schedule=0 0 29 2 *")
+    back_up(cluster, "shop")
+    assert cluster.rows("backup", "ls", "cluster")
+    assert find_repositories(cluster, "shop").keys() == {"w2"}
+    cluster.skep("volume", "move", "shop_data", "w2", within_s=WAIT_S)
+    eventually(lambda: cluster.sdk.backups.list("shop").series[0].due_at_ns, 60.0, "a replacement")
+    back_up(cluster, "shop")
+    assert find_repositories(cluster, "shop").keys() == {"w1", "w2"}

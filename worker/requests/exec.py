@@ -115,8 +115,9 @@ class ExecRunner:
     def _open_stream(
         self, address: str, request: ExecStreamRequest
     ) -> AbstractAsyncContextManager[Stream]:
-        # Forwarded connections arrive as fast as an application opens them.
-        if request.job is not None and request.job.action is TaskAction.CONNECT:
+        # Forwarded connections arrive as fast as an application opens them, and each backup runs
+        # several store jobs.
+        if request.store or (request.job and request.job.action is TaskAction.CONNECT):
             return self._channels.open_stream(address, METHOD, CONNECT_DEADLINE_S)
         return open_stream(self._env, address, METHOD)
 

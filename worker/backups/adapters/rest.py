@@ -94,8 +94,8 @@ class RestServer:
 
     def _fail(self, status: int, problem: str) -> web.Response:
         # When a repack does not fit, the manager retries without repacking.
-        is_repack = status == 507 and self._job.has_full_access and files.parent_of(self._job.path)
-        if self.problems.empty() and not is_repack:
+        can_retry = status == 507 and self._job.has_full_access
+        if self.problems.empty() and not can_retry:
             self.problems.put_nowait(problem)
         return web.Response(status=status, text=problem)
 

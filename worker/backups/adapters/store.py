@@ -57,11 +57,8 @@ class RepositoryStore:
         shutil.rmtree(self.root / _UPLOADS, ignore_errors=True)
         create_directory(self.root / _UPLOADS)
         used_bytes = Counter[str]()
-        for directory, children, files in os.walk(self.root):
-            if "config" in files:
-                children.clear()
-                path = os.path.relpath(directory, self.root)
-                used_bytes[parent_of(path)] += _measure(Path(directory))
+        for directory in _find_repositories(self.root):
+            used_bytes[parent_of(str(directory.relative_to(self.root)))] += _measure(directory)
         return used_bytes
 
     def delete(self, path: str) -> int:
@@ -176,10 +173,20 @@ def list_files(directory: Path) -> Iterator[tuple[str, int]]:
     with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:
             with contextlib.suppress(FileNotFoundError):
-                if entry.is_dir():
+                if entry.is_dir(follow_symlinks=False):
                     yield from list_files(Path(entry.path))
                 else:
                     yield entry.name, entry.stat().st_size
+
+
+def _find_repositories(directory: Path) -> Iterator[Path]:
+    if (directory / "config").is_file():
+        yield directory
+        return
+    for child in directory.iterdir():
+        # A dedicated file system has a lost+found directory, which the agent cannot read.
+        if re.fullmatch(_SEGMENT, child.name) and child.is_dir():
+            yield from _find_repositories(child)
 
 
 def _measure(directory: Path) -> int:
