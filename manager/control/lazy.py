@@ -32,6 +32,7 @@ LAZY_MUTATIONS: Mapping[str, str] = {
     "RemoveBackupDestination": "skep.manager.backups.core.destinations",
     "RunBackup": "skep.manager.backups.api",
     "RemoveBackup": "skep.manager.backups.api",
+    "RemoveChannel": "skep.manager.notifications.core.channels",
 }
 """Writes, with the same signatures as `skep.manager.control.service.MUTATIONS`."""
 
@@ -42,6 +43,7 @@ LAZY_READS: Mapping[str, str] = {
     "GetBackupPolicy": "skep.manager.backups.policy_api",
     "GetRecoveryKey": "skep.manager.backups.policy_api",
     "ListBackups": "skep.manager.backups.api",
+    "GetNotifications": "skep.manager.notifications.main",
 }
 """Reads: `(context, request) -> response`, optionally async. They honor `allow_stale`."""
 
@@ -49,6 +51,8 @@ LAZY_CALLS: Mapping[str, str] = {
     "SetBackupDestination": "skep.manager.backups.adapters.destinations",
     "GetBackupUsage": "skep.manager.backups.adapters.destinations",
     "SetBackupPolicy": "skep.manager.backups.policy_api",
+    "AddChannel": "skep.manager.notifications.main",
+    "TestChannel": "skep.manager.notifications.main",
 }
 """Calls that perform I/O on the leader: `async (context, request) -> response`."""
 

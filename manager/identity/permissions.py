@@ -65,6 +65,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes ListVolumeMoves CancelVolumeMove RemoveOldCopy PlanDrain "
             "AcceptDuplicate DismissDuplicate "
+            "AddChannel TestChannel RemoveChannel GetNotifications "
             "TransferLeadership Backup SetAutolock GetUnlockKey EnableStorage",
         ),
     ),

@@ -57,6 +57,8 @@ class LeaderClient:
         self.dispatcher = dispatcher
         self.node_links: Callable[[], Transport] | None = None
         self.links: Transport | None = None
+        # On the leader, returns the node IDs of the managers that do not respond to it.
+        self.unreachable_managers: Callable[[], frozenset[str]] = frozenset
         self._env = env
         self._channels: dict[str, Channel] = {}
         self._pool = ChannelPool(env)

@@ -49,6 +49,7 @@ from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
 from skep.manager.server.backups import backups_child
 from skep.manager.server.mover import mover_child
+from skep.manager.server.notifier import notifier_child
 from skep.manager.server.tables import TableHandler
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.retention import TimeSeriesStorage
@@ -108,6 +109,10 @@ class ManagerNode:
             rejection_reason=self._authorizer.peer_denial_reason,
         )
         self.store.attach(self.raft)
+        self.leader.unreachable_managers = self._list_unreachable_managers
+        self.components.optional_children.append(
+            partial(notifier_child, env, self.store, self.leader)
+        )
         self._authorizer.members = lambda: self.raft.members
         barrier = ReadBarrier(env, self.store, self.leader)
         self._authorizer.sync_with_leader = partial(barrier.wait, after_write=True)
@@ -209,6 +214,11 @@ class ManagerNode:
                 self.components.accepts_datagrams = True
             except OSError as error:
                 log.warning("heartbeats=%s failed to listen for datagrams why=%s", address, error)
+
+    def _list_unreachable_managers(self) -> frozenset[str]:
+        lost = {id_ for id_, peer in self.raft.progress().items() if not peer.is_reachable}
+        members = self.raft.members.members
+        return frozenset(member.node_id for member in members if member.raft_id in lost)
 
     def _listen_address(self, address: str) -> str:
         host = self.config.listen

@@ -44,7 +44,7 @@ from skep.domain.messages import (
     session,
     tables,
 )
-from skep.domain.rows import moves, nodes, objects, pool, stacks, users
+from skep.domain.rows import moves, nodes, notifications, objects, pool, stacks, users
 
 
 class Streamed(enum.Flag):
@@ -128,6 +128,12 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "RemoveBackupDestination": Method(control.RemoveRequest, control.RemoveResponse),
         "GetBackupUsage": Method(
             destinations.ListBackupDestinationsRequest, destinations.GetBackupUsageResponse
+        ),
+        "AddChannel": Method(notifications.AddChannelRequest, notifications.NotificationChannel),
+        "TestChannel": Method(control.GetRequest, notifications.NotificationChannel),
+        "RemoveChannel": Method(control.RemoveRequest, control.RemoveResponse),
+        "GetNotifications": Method(
+            notifications.GetNotificationsRequest, notifications.NotificationStatus
         ),
         "RemoveImage": Method(control.RemoveRequest, control.RemoveResponse),
         "ListImages": Method(images.ListImagesRequest, images.ListImagesResponse),

@@ -21,6 +21,7 @@ from skep.client.jobs import Jobs
 from skep.client.managers import Managers
 from skep.client.membership import Membership
 from skep.client.moves import Moves
+from skep.client.notifications import Notifications
 from skep.client.objects import Networks, Nodes, Services, Tasks
 from skep.client.runs import Runs
 from skep.client.stacks import Stacks
@@ -138,6 +139,7 @@ class Cluster:
         self.moves = Moves(caller)
         self.images = Images(caller)
         self.history = History(caller)
+        self.notifications = Notifications(caller)
         self.users = Users(caller)
         self.budgets = Budgets(caller)
         self.autolock = Autolock(caller)

@@ -40,6 +40,7 @@ from skep.client import (
     managers,
     membership,
     moves,
+    notifications,
     objects,
     runs,
     stacks,
@@ -347,6 +348,15 @@ class BackupDestinations(Blocking[destinations.BackupDestinations]):
     remove = blocking(destinations.BackupDestinations.remove)
 
 
+class Notifications(Blocking[notifications.Notifications]):
+    """Operations on notification channels."""
+
+    add = blocking(notifications.Notifications.add)
+    status = blocking(notifications.Notifications.status)
+    test = blocking(notifications.Notifications.test)
+    remove = blocking(notifications.Notifications.remove)
+
+
 class Registries(Blocking[files.Registries]):
     """Operations on image registry credentials."""
 
@@ -504,6 +514,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.configs = Configs(inner.configs, loop)
         self.secrets = Secrets(inner.secrets, loop)
         self.backup_destinations = BackupDestinations(inner.backup_destinations, loop)
+        self.notifications = Notifications(inner.notifications, loop)
         self.registries = Registries(inner.registries, loop)
         self.moves = Moves(inner.moves, loop)
         self.volumes = Volumes(inner.volumes, loop)

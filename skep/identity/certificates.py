@@ -317,6 +317,13 @@ def read_expires_at_ns(certificate: bytes) -> int:
     return int(_load_certificate(certificate).not_valid_after_utc.timestamp()) * SECOND_NS
 
 
+def read_validity_ns(certificate: bytes) -> tuple[int, int]:
+    """Return the start and end of a PEM certificate's validity. Raise Rejected if it is invalid."""
+    parsed = _load_certificate(certificate)
+    start, end = parsed.not_valid_before_utc, parsed.not_valid_after_utc
+    return int(start.timestamp()) * SECOND_NS, int(end.timestamp()) * SECOND_NS
+
+
 class Issuer(NamedTuple):
     """A certificate's subject and public key, both as base64-encoded DER."""
 

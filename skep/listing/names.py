@@ -16,9 +16,7 @@ async def names(cluster: Cluster, kind: str, service: str) -> list[str]:
         case "jobs":
             return [view.service.name for view in await cluster.jobs.list(allow_stale=True)]
         case "revisions":
-            if not service:
-                return []
-            revisions = await cluster.services.history(service, allow_stale=True)
+            revisions = await cluster.services.history(service, allow_stale=True) if service else ()
             return [str(revision.number) for revision in revisions]
         case "networks":
             return [view.network.name for view in await cluster.networks.list(allow_stale=True)]
@@ -28,6 +26,9 @@ async def names(cluster: Cluster, kind: str, service: str) -> list[str]:
             return [view.name for view in await cluster.secrets.list(allow_stale=True)]
         case "registries":
             return [view.name for view in await cluster.registries.list(allow_stale=True)]
+        case "channels":
+            status = await cluster.notifications.status(allow_stale=True)
+            return [channel.id for channel in status.channels]
         case "volumes":
             return [view.volume.name for view in await cluster.volumes.list(allow_stale=True)]
         case "stacks":

@@ -42,6 +42,7 @@ LEFT_OUT = {
         "skep volume restore shop_data shop_data.tar",
     ): "an alternative to the preceding commands, with the same result",
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
+    ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",
     ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("cli.md", "skep service why bad"): f"{MOMENT}: tests/unit/cli/test_why.py",
     ("cli.md", "skep events"): f"{MOMENT}: tests/unit/cli/test_events.py",

@@ -85,6 +85,7 @@ SCENARIOS = {
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
+    "notifications": "tests.sim.scenarios.notifications:notifications",
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
     "taking-turns": "tests.sim.scenarios.turns:taking_turns",
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",

@@ -170,6 +170,7 @@ STEPS = (
     "restart-loop",
     "stable-addresses",
     "stacks",
+    "notifications",
     "staggered-kills",
     "standby",
     "one-off-runs",

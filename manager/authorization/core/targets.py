@@ -242,6 +242,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RunBackup": _backed_up,
         "RemoveBackup": _by_ref(Backup),
         "RemoveImage": _removed_image,
+        "AddChannel": _cluster,
+        "RemoveChannel": _cluster,
         "UpdateNode": _cluster,
         "MoveVolumes": _cluster,
         "CancelVolumeMove": _cluster,

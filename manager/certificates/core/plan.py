@@ -123,7 +123,7 @@ def plan(view: View, settings: Settings, now_ns: int) -> Plan:
     secrets = dict(_by_host(view.all(Secret)))
     due: dict[str, Secret | None] = {}
     upcoming: list[int] = []
-    owners = _host_owners(view)
+    owners = host_owners(view)
     for host in owners:
         secret = secrets.get(host)
         if secret is None and f"*.{host.partition('.')[2]}" in secrets:
@@ -157,7 +157,7 @@ def remove_obsolete(tx: Transaction, now_ns: int) -> None:
 
     A secret is retained until its certificate expires, because the service may be redeployed.
     """
-    hosts = _host_owners(tx)
+    hosts = host_owners(tx)
     for host, row in list(_by_host(tx.all(Secret))):
         is_user_provided = lookup(row.spec.labels, ingress.NEXT_NS) is None
         expires_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
@@ -165,7 +165,7 @@ def remove_obsolete(tx: Transaction, now_ns: int) -> None:
             tx.remove(Secret, row.id)
 
 
-def _host_owners(view: View) -> dict[str, str]:
+def host_owners(view: View) -> dict[str, str]:
     """Return the hosts that need a certificate, mapped to their owners."""
     owners: dict[str, str] = {}
     for service in view.all(Service):

@@ -16,6 +16,7 @@ from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, Ba
 from skep.domain.rows.images import Image
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import (
     Cluster,
     Config,
@@ -61,6 +62,9 @@ TABLES: Mapping[str, type[Object]] = {
     "task_user": TaskUser,
     "stack_revision": StackRevision,
     "image": Image,
+    "notification_channel": NotificationChannel,
+    "incident": Incident,
+    "notification": Notification,
     "backup_settings": BackupSettings,
     "backup_destination": BackupDestination,
     "backup_series": BackupSeries,

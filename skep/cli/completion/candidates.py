@@ -31,6 +31,7 @@ _BY_METAVAR = {
     "SECRET": "secrets",
     "VOLUME": "volumes",
     "REGISTRY": "registries",
+    "CHANNEL": "channels",
     "CONTEXT": "contexts",
     "REVISION": "revisions",
     "FILE": FILES,

@@ -73,6 +73,7 @@ _TOP_LEVEL_COMMANDS = (
     ("cp", "copy.copy", "tasks.copy", "copy files to or from running tasks"),
     ("port-forward", "forward.forward", "tasks.forward", "forward local ports to a running task"),
     ("events", "events.events", "events.events", "stream real-time events from the cluster"),
+    ("notify", "", "notify.notify", "manage notifications about failures"),
     ("top", "top.top", "events.top", "display a live dashboard of the cluster"),
     ("ui", "ui.ui", "events.ui", "open the web UI"),
     ("import", "", "stack.importers", "import services from another orchestrator"),

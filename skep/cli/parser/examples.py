@@ -13,7 +13,8 @@ GROUPS = (
     ),
     (
         "cluster commands",
-        "cluster manager node events machine init join leave join-token ca unlock upgrade import",
+        "cluster manager node events notify machine init join leave join-token ca unlock upgrade "
+        "import",
     ),
     ("access commands", "user audit context"),
     ("local commands", "local completion support-bundle version"),
@@ -63,6 +64,10 @@ _EXAMPLES = {
     "skep service update": (
         ("skep service update --image nginx:1.29 web", "roll out a new image"),
         ("skep service update --env-add LEVEL=debug web", "add an environment variable"),
+    ),
+    "skep notify add": (
+        ("skep notify add https://ntfy.sh/my-topic", "send notifications to ntfy"),
+        ("skep notify add --heartbeat https://example.com/ping", "ping an external monitor"),
     ),
     "skep node update": (
         ("skep node update --availability drain --wait w1", "drain a node for maintenance"),

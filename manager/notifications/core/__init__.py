@@ -1,0 +1,1 @@
+"""Detects problems, and decides which notifications to send."""

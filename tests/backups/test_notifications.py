@@ -1,0 +1,86 @@
+"""Killed machines are reported exactly once, through real HTTP and SMTP servers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.support.local_cluster import eventually
+from tests.support.machines import Machine, machines
+from tests.support.receivers import Receiver, http_receiver, mail_url, smtp_receiver
+
+NOTIFIED_WITHIN_S = 60.0
+SOON_S = 120.0
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Sequence[Machine]]:
+    """Three machines that each run a manager and an agent."""
+    with machines(tmp_path, 3) as nodes:
+        first = nodes[0]
+        for node in nodes:
+            flags = ("--name", node.name, "--advertise-addr", node.address)
+            if node is first:
+                node.skep("init", *flags)
+            else:
+                token = first.skep("join-token", "manager", "-q").strip()
+                node.skep("join", *flags, token, first.address)
+            node.start()
+            eventually(lambda: first.run("node", "ls").returncode == 0, SOON_S, "the cluster")
+        eventually(lambda: first.skep("cluster", "status").count("Voter") == 2, SOON_S)
+        yield nodes
+
+
+def kill(machine: Machine, *programs: str) -> None:
+    for program in programs or tuple(machine.processes):
+        process = machine.processes.pop(program)
+        process.kill()
+        process.wait()
+
+
+def expect(receivers: Sequence[Receiver], title: str) -> str:
+    """Wait until each server has a message, which must be the only one, and return its text."""
+    started_at = time.monotonic()
+    eventually(lambda: all(server.messages for server in receivers), NOTIFIED_WITHIN_S, title)
+    assert [server.titles for server in receivers] == [[title]] * len(receivers)
+    texts = [str(server.messages.pop(0)["message"]) for server in receivers]
+    print(f"after {time.monotonic() - started_at:.0f} s: {title}\n{texts[0]}")
+    return texts[0]
+
+
+def test_killed_leader_machine_with_services(nodes: Sequence[Machine]) -> None:
+    with http_receiver() as http, smtp_receiver() as smtp, http_receiver() as monitor:
+        servers = (http, smtp)
+        status = nodes[0].skep("cluster", "status")
+        name = next(node.name for node in nodes if f"{node.name} is the leader" in status)
+        victim, admin, _ = sorted(nodes, key=lambda node: node.name != name)
+        create = ("service", "create", "--engine", "process", "--name")
+        admin.skep(*create, "db", "--constraint", f"node.hostname=={name}", "--", "sleep", "900")
+        admin.skep(*create, "web", "--replicas", "3", "--", "sleep", "900")
+        assert "not a valid telegram URL" in admin.run("notify", "add", "tgram://canary").stderr
+        admin.skep("notify", "add", f"http://{http.address}/canary")
+        admin.skep("notify", "add", mail_url(smtp))
+        admin.skep("notify", "add", "--heartbeat", f"http://{monitor.address}/canary")
+        admin.skep("notify", "test")
+        expect(servers, "Test notification")
+
+        kill(victim)
+        text = expect(servers, f"Node {name} is down")
+        assert "Services down: db" in text
+        assert "2 of 3 managers" in text
+        # By the next heartbeat, a separate message for the service or the manager would be due.
+        monitor.requests.clear()
+        eventually(lambda: monitor.requests, SOON_S, "the new leader's second heartbeat")
+        victim.start()
+        expect(servers, f"Node {name} has recovered")
+
+        kill(victim, "manager")
+        expect(servers, f"Manager {name} is down")
+        victim.start("manager")
+        expect(servers, f"Manager {name} has recovered")
+        assert len(admin.rows("notify", "history")) == 4
+        assert "canary" not in admin.skep("audit") + "".join(n.log("manager") for n in nodes)
+        admin.skep("service", "rm", "db", "web")
