@@ -12,6 +12,7 @@ from skep.domain.rows.notifications import HEARTBEAT, Incident, Notification, No
 from skep.errors import CallError, Retryable
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.notifications.core import infrastructure, outbox
+from skep.manager.notifications.core.backups import observe_backups
 from skep.manager.notifications.core.conditions import Condition, Debouncer, State
 from skep.manager.notifications.core.workloads import Workloads
 from skep.manager.reconciler.loop import MAX_BUSY_S, Reconciler
@@ -95,6 +96,7 @@ class Notifier(Reconciler):
         for condition in itertools.chain(
             infrastructure.observe_nodes(view, self._leader.unreachable_managers(), now_ns),
             Workloads(view, now_ns).observe(),
+            observe_backups(view, now_ns),
             infrastructure.observe_certificates(view, now_ns),
         ):
             if condition.state is not State.HEALTHY or view.get(Incident, condition.key):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.local_cluster import eventually
+from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.machines import Machine, machines
 from tests.support.receivers import Receiver, http_receiver, mail_url, smtp_receiver
 
@@ -84,3 +84,33 @@ def test_killed_leader_machine_with_services(nodes: Sequence[Machine]) -> None:
         assert len(admin.rows("notify", "history")) == 4
         assert "canary" not in admin.skep("audit") + "".join(n.log("manager") for n in nodes)
         admin.skep("service", "rm", "db", "web")
+
+
+STACK = """
+services:
+  db:
+    command: sleep 900
+    volumes: ["data:/data"]
+    x-backup:
+      schedule: "0 3 1 1 *"
+      dump: "echo canary >&2; %s"
+      restore: cat
+volumes: {data: {}}
+"""
+
+
+def test_failed_backup_is_reported_without_the_output_of_its_dump(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    def back_up(command: str) -> str:
+        (tmp_path / "shop.yaml").write_text(STACK % command)
+        cluster.skep("stack", "deploy", "-c", str(tmp_path / "shop.yaml"), "shop")
+        return cluster.run("backup", "run", "shop", within_s=2 * SOON_S).stderr
+
+    with http_receiver() as http:
+        cluster.skep("notify", "add", f"http://{http.address}/")
+        assert "canary" in back_up("exit 1")
+        subject = f"Backup of shop_data on {cluster.rows('backup', 'status')[0]['node']}"
+        assert "canary" not in expect([http], f"{subject} failed")
+        back_up("echo rows")
+        expect([http], f"{subject} has recovered")
