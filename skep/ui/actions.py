@@ -44,6 +44,8 @@ ACTIONS: Mapping[str, Action] = {
         ("ask/network", "Control/DiagnoseNetwork", _NO_BODY),
         ("ask/file", "Control/GetConfig", _NO_BODY),
         ("ask/volumes", "Control/ListVolumes", _NO_BODY),
+        ("ask/backups", "Control/ListBackups", _NO_BODY),
+        ("ask/notifications", "Control/GetNotifications", _NO_BODY),
         ("do/scale", "Control/UpdateService", _FORM),
         ("do/edit", "Control/UpdateService", _TEXT),
         ("do/rollback", "Control/RollbackService", _FORM),

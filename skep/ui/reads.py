@@ -18,7 +18,7 @@ from skep.explain import diff as differ
 from skep.explain.jobs import diagnose
 from skep.explain.services import Finding
 from skep.explain.stack_diagnosis import StackDiagnosis
-from skep.ui import backfill, output, stacks
+from skep.ui import backfill, operations, output, stacks
 from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Calls, Params, optional_int, require_str
 from skep.ui.core import viewmodels
@@ -340,4 +340,6 @@ READS: Calls = {
     "network": network,
     "file": file,
     "volumes": volumes,
+    "backups": operations.backups,
+    "notifications": operations.notifications,
 }

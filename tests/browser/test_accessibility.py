@@ -21,6 +21,8 @@ PAGES = {
     "/files": "Create a secret",
     "/volumes": "Nothing to display",
     "/images": "Nothing to display",
+    "/backups": "There are no backups",
+    "/notifications": "There are no open incidents",
     "/deploy": "Deploy",
 }
 GO = "history.pushState(null, '', arguments[0]); dispatchEvent(new PopStateEvent('popstate'))"

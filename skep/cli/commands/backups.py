@@ -14,7 +14,8 @@ from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
-from skep.domain.spec.backups import NODES_DESTINATION, BackupPolicy
+from skep.domain.spec.backups import BackupPolicy
+from skep.explain.backup_status import describe_backup, describe_series, list_warnings
 from skep.explain.text import (
     ago,
     data_size,
@@ -45,29 +46,6 @@ def _format_time(at_s: float | None) -> str:
     return format_time(int(at_s * SECOND_NS)) if at_s else ""
 
 
-def _describe_backup(backup: Backup) -> str:
-    marks = (
-        (f"unavailable ({backup.unavailable_reason})", bool(backup.unavailable_reason)),
-        ("damaged", backup.is_damaged),
-        ("possibly inconsistent", backup.is_possibly_inconsistent),
-        ("pinned", backup.is_pinned),
-    )
-    return ", ".join(mark for mark, is_set in marks if is_set) or "ok"
-
-
-def _describe_series(row: _SeriesRow) -> str:
-    states = (
-        ("running", row.series.run is not None),
-        ("damaged", row.health.is_damaged),
-        ("failed", row.health.is_failed),
-        ("overdue", row.health.is_overdue),
-        ("unavailable", row.health.is_unavailable),
-        ("inactive", row.series.policy is None),
-        ("no backup yet", row.health.last_good_at_ns is None),
-    )
-    return next((state for state, is_set in states if is_set), "ok")
-
-
 _BACKUP_FIELDS: Fields[_BackupRow] = (
     Field("id", "ID", lambda row: row.backup.id),
     Field("volume", "VOLUME", lambda row: row.series.volume, lambda name: name or "(cluster)"),
@@ -76,7 +54,7 @@ _BACKUP_FIELDS: Fields[_BackupRow] = (
     Field("kind", "KIND", lambda row: row.backup.kind.value),
     Field("size_bytes", "SIZE", lambda row: row.backup.size_bytes, data_size),
     Field("destination", "DESTINATION", lambda row: row.backup.repository.destination),
-    Field("status", "STATUS", lambda row: _describe_backup(row.backup)),
+    Field("status", "STATUS", lambda row: describe_backup(row.backup)),
     Field("stack", "", lambda row: row.series.stack),
     Field("repository", "", lambda row: row.backup.repository.path),
     Field("node_id", "", lambda row: row.backup.repository.node_id),
@@ -96,7 +74,7 @@ _SERIES_FIELDS: Fields[_SeriesRow] = (
         lambda at_s: ago(at_s) if at_s else "",
     ),
     Field("next", "NEXT", lambda row: to_seconds(row.series.next_at_ns or None), _format_time),
-    Field("status", "STATUS", _describe_series),
+    Field("status", "STATUS", lambda row: describe_series(*row)),
     Field("error", "", lambda row: row.health.reason),
 )
 
@@ -135,7 +113,7 @@ async def run(cluster: Cluster, options: BackupRunOptions) -> None:
         raise Failure("; ".join(map(printable, error.message.splitlines()))) from None
     titles = {row.id: row.title for row in (await cluster.backups.list()).series}
     for backup in backups:
-        details = f"{data_size(backup.size_bytes)}, {_describe_backup(backup)}"
+        details = f"{data_size(backup.size_bytes)}, {describe_backup(backup)}"
         print(f"backed up {titles[backup.series_id]} as {short_id(backup.id)} ({details})")
     _warn(await cluster.backups.list(options.name))
 
@@ -159,17 +137,5 @@ async def rm(cluster: Cluster, options: BackupRemoveOptions) -> None:
 
 
 def _warn(catalog: ListBackupsResponse) -> None:
-    if catalog.is_paused:
-        output.warn("backups are paused; run 'skep cluster resume' to resume them")
-    for series, health in zip(catalog.series, catalog.health, strict=True):
-        if health.reason:
-            parts = series.title, health.reason, series.error_detail
-            output.warn(printable(": ".join(filter(None, parts))))
-    for gap in catalog.uncovered:
-        name = f"{gap.name} of {gap.service}" if gap.service else gap.name
-        output.warn(printable(f"{name} is not covered: {gap.reason}"))
-    if any(row.policy and row.policy.destination == NODES_DESTINATION for row in catalog.series):
-        output.warn(
-            "backups on other nodes do not survive losing the cluster; see 'skep backup "
-            "destination add'"
-        )
+    for warning in list_warnings(catalog):
+        output.warn(warning)

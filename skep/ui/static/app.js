@@ -8,6 +8,7 @@ import { home } from "./home.js";
 import { file, images, list, network, volumes } from "./lists.js";
 import { service } from "./service.js";
 import { node } from "./node.js";
+import { backups, notifications } from "./operations.js";
 import { search } from "./search.js";
 import { stack } from "./stack.js";
 import { terminal } from "./terminal.js";
@@ -26,6 +27,8 @@ const VIEWS = {
   file,
   volumes,
   images,
+  backups,
+  notifications,
   terminal,
   deploy,
   wall,
@@ -34,7 +37,7 @@ const VIEWS = {
   networks: list("networks"),
   files: list("files"),
 };
-const MENU = { "/": "Overview", "/stacks": "Stacks", "/networks": "Networks", "/files": "Configs & secrets", "/volumes": "Volumes", "/images": "Images" };
+const MENU = { "/": "Overview", "/stacks": "Stacks", "/networks": "Networks", "/files": "Configs & secrets", "/volumes": "Volumes", "/images": "Images", "/backups": "Backups" };
 
 const live = new Live();
 const bar = document.getElementById("bar");
@@ -118,16 +121,18 @@ addEventListener("goto", (event) => open(event.detail));
 function showBar() {
   const name = el("span", { class: "cluster" });
   const identity = el("span", { class: "who" });
+  const adminLink = el("a", { href: "/notifications", hidden: true }, "Notifications");
   fill(
     bar,
     el("a", { href: "/", class: "brand" }, el("img", { src: "/page/skep.svg", alt: "", width: 22, height: 22 }), "Skep"),
     name,
-    el("nav", { "aria-label": "Main" }, Object.entries(MENU).map(([href, text]) => el("a", { href }, text))),
+    el("nav", { "aria-label": "Main" }, Object.entries(MENU).map(([href, text]) => el("a", { href }, text)), adminLink),
     search(live, MENU, open),
     identity,
   );
   return () => {
     setText(name, live.named("cluster", "cluster")?.name ?? "");
+    adminLink.hidden = live.me.role !== "admin";
     setText(identity, [...new Set([live.me.user, live.me.role])].join(", "));
   };
 }

@@ -1,0 +1,53 @@
+"""Status text for backups, shared by the CLI and the web UI."""
+
+from __future__ import annotations
+
+from skep.domain.messages.catalog import ListBackupsResponse
+from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.domain.spec.backups import NODES_DESTINATION
+from skep.explain.text import printable
+
+
+def describe_backup(backup: Backup) -> str:
+    """Return the marks of a backup, such as "possibly inconsistent", or "ok"."""
+    marks = (
+        (f"unavailable ({backup.unavailable_reason})", bool(backup.unavailable_reason)),
+        ("damaged", backup.is_damaged),
+        ("possibly inconsistent", backup.is_possibly_inconsistent),
+        ("pinned", backup.is_pinned),
+    )
+    return ", ".join(mark for mark, is_set in marks if is_set) or "ok"
+
+
+def describe_series(series: BackupSeries, health: BackupHealth) -> str:
+    """Return the state of a series, such as "overdue", or "ok"."""
+    states = (
+        ("running", series.run is not None),
+        ("damaged", health.is_damaged),
+        ("failed", health.is_failed),
+        ("overdue", health.is_overdue),
+        ("unavailable", health.is_unavailable),
+        ("inactive", series.policy is None),
+        ("no backup yet", health.last_good_at_ns is None),
+    )
+    return next((state for state, is_set in states if is_set), "ok")
+
+
+def list_warnings(catalog: ListBackupsResponse) -> list[str]:
+    """Return the reasons why some data may not be recoverable."""
+    warnings = []
+    if catalog.is_paused:
+        warnings.append("backups are paused; run 'skep cluster resume' to resume them")
+    for series, health in zip(catalog.series, catalog.health, strict=True):
+        if health.reason:
+            parts = series.title, health.reason, series.error_detail
+            warnings.append(printable(": ".join(filter(None, parts))))
+    for gap in catalog.uncovered:
+        name = f"{gap.name} of {gap.service}" if gap.service else gap.name
+        warnings.append(printable(f"{name} is not covered: {gap.reason}"))
+    if any(row.policy and row.policy.destination == NODES_DESTINATION for row in catalog.series):
+        warnings.append(
+            "backups on other nodes do not survive losing the cluster; see 'skep backup "
+            "destination add'"
+        )
+    return warnings

@@ -1,0 +1,70 @@
+// The pages for backups and notifications.
+
+import { createLoader, query, showLines } from "./api.js";
+import { age, el, fill, size } from "./dom.js";
+import { dataTable, linkTo } from "./lists.js";
+
+// These objects are not part of the live state.
+const POLL_INTERVAL_MS = 5000;
+
+const ago = (time) => (time ? el("span", { title: new Date(time * 1000).toLocaleString() }, `${age(time)} ago`) : "never");
+const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, text));
+const volumeName = (row) => row.volume || "(cluster)";
+
+function section(title, heads, rows, emptyText) {
+  return el("section", {}, el("h2", {}, title), rows.length ? dataTable(heads, rows) : el("p", { class: "summary" }, emptyText));
+}
+
+/** Returns a view that periodically fetches and renders an endpoint's data. */
+function polledPage(title, endpoint, render) {
+  return (main) => {
+    const body = el("div", { class: "page polled" }, "…");
+    fill(main, el("h1", {}, title), body);
+    const show = (...parts) => {
+      fill(body, parts);
+      loader.refresh(POLL_INTERVAL_MS);
+    };
+    const loader = createLoader(
+      () => query(endpoint),
+      (data) => show(data.warnings.map((text) => el("p", { class: "finding message" }, text)), render(data)),
+      (error) => show(el("p", { class: "problem" }, error.message)),
+    );
+    return Object.assign(() => {}, { close: loader.close });
+  };
+}
+
+export const backups = polledPage("Backups", "backups", (data) => [
+  section(
+    "Status",
+    ["Volume", "Stack", "Node", "Schedule", "Destination", "Last good backup", "Status"],
+    data.series.map((row) => [volumeName(row), linkTo("stack", row.stack), linkTo("node", row.node), row.schedule, row.destination, ago(row.latest), status(row.status)]),
+    "No backups are scheduled. Add x-backup to a service, or set a cluster policy with 'skep backup policy'.",
+  ),
+  section(
+    data.total > data.backups.length ? `Latest ${data.backups.length} of ${data.total} backups` : "All backups",
+    ["ID", "Volume", "Slot", "Taken", "Kind", "Size", "Status"],
+    data.backups.map((row) => [row.id.slice(0, 12), volumeName(row), row.slot || "", ago(row.taken), row.kind, size(row.size), status(row.status)]),
+    "There are no backups.",
+  ),
+]);
+
+export const notifications = polledPage("Notifications", "notifications", (data) => [
+  section(
+    "Channels",
+    ["Channel", "Kind", "Last delivery", "Pending", "Status"],
+    data.channels.map((row) => [row.name, row.kind, ago(row.delivered), String(row.pending), status(row.status)]),
+    "Failures are not reported until you add a channel with 'skep notify add URL'.",
+  ),
+  section("Open incidents", ["Incident", "Reported"], data.incidents.map((row) => [status(["bad", row.title]), ago(row.created)]), "There are no open incidents."),
+  section(
+    "Recent notifications",
+    ["Notification", "Created", "Delivery", ""],
+    data.notifications.map((row) => [
+      row.title,
+      ago(row.created),
+      status(row.status),
+      el("button", { class: "small", on: { click: () => showLines(row.title, row.body.split("\n")) } }, "Show message"),
+    ]),
+    "No notifications have been sent.",
+  ),
+]);
