@@ -62,14 +62,14 @@ TABLES: Mapping[str, type[Object]] = {
     "task_user": TaskUser,
     "stack_revision": StackRevision,
     "image": Image,
-    "notification_channel": NotificationChannel,
-    "incident": Incident,
-    "notification": Notification,
     "backup_settings": BackupSettings,
     "backup_destination": BackupDestination,
     "backup_series": BackupSeries,
     "backup": Backup,
     "volume_move": VolumeMove,
+    "notification_channel": NotificationChannel,
+    "incident": Incident,
+    "notification": Notification,
 }
 """All tables by their on-disk name, in snapshot order."""
 
