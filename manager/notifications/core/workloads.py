@@ -108,7 +108,8 @@ class Workloads:
         return Condition(key, State.FAILING, title, self._describe(service), 0.0)
 
     def _check_service(self, service: Service, stack: Stack | None) -> Condition:
-        key, tasks = f"service/{service.id}", tuple(self._view.tasks_of_service(service.id))
+        key = f"service/{service.id}"
+        tasks = [task for task in self._view.tasks_of_service(service.id) if not task.trial_node_id]
         is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
         if is_up and not is_looping:
             return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")
@@ -155,7 +156,7 @@ class Workloads:
         return bool(slots) and all(is_node_down(self._view, s.tasks[-1].node_id) for s in slots)
 
     def _had_time_to_start(self, task: Task) -> bool:
-        if task.node_id is None or task.is_canceled:
+        if task.node_id is None or task.is_canceled or task.trial_node_id:
             return False
         return (
             task.healthy_at_ns is not None
