@@ -18,6 +18,42 @@ groups:
           summary: "The certificate of {{ $labels.job }} on {{ $labels.instance }} expires within a week"
           action: "Automatic renewal has not succeeded. Search for 'not renewed' in journalctl -u {{ $labels.job }}"
 
+      # Automatic renewal happens before the last sixth of a certificate's lifetime.
+      - alert: SkepClusterCertificateExpires
+        expr: >-
+          max by (kind, name) (skep_cluster_certificate_expiry_timestamp_seconds) - time()
+          < clamp_max(max by (kind, name) (skep_cluster_certificate_lifetime_seconds) / 6, 14 * 86400)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate expires soon or has expired ({{ $labels.kind }} {{ $labels.name }})"
+          action: "Depending on its kind: skep node ls, skep user ls, skep ingress ls or skep ca rotate"
+
+      # A manager that is cut off from the others reports outdated backups, so only the leader counts.
+      - alert: SkepBackupFailed
+        expr: max by (series, volume) (skep_backup_failed and on (instance) skep_raft_is_leader == 1) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.volume }} failed or is corrupt"
+          action: skep backup status
+
+      - alert: SkepBackupOverdue
+        expr: max by (series, volume) (skep_backup_overdue and on (instance) skep_raft_is_leader == 1) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The latest good backup of {{ $labels.volume }} is older than its schedule allows"
+          action: skep backup status
+
+      - alert: SkepBackupsPaused
+        expr: max(skep_backups_paused and on (instance) skep_raft_is_leader == 1) > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: Backups, scheduled jobs and notifications are still paused after a cluster recovery
+          action: "Once the old cluster is shut down: skep cluster resume"
+
       - alert: SkepNoLeader
         expr: absent(skep_raft_is_leader == 1)
         for: 15s

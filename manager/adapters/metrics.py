@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,6 +12,7 @@ from prometheus_client import Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import REGISTRY, Collector
 
+from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
@@ -18,6 +20,7 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ServiceMode
 from skep.manager.orchestrator.core.slots import is_live, is_running
 from skep.manager.server.node import ManagerNode
+from skep.manager.store.core.tables import View
 
 _LATENCY_BUCKETS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0)
 _SCHEDULING_BUCKETS = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
@@ -101,6 +104,8 @@ class ManagerCollector(Collector):
         yield nodes
         yield from service_task_metrics(services, all_tasks)
         yield _last_runs(services)
+        yield from certificate_metrics(tables)
+        yield from backup_metrics(tables, time.time_ns())
         dispatcher = self._node.leader.dispatcher
         count = 0 if dispatcher is None else dispatcher.session_count
         yield _gauge("skep_sessions", "Worker sessions connected to this manager.", count)
@@ -187,6 +192,59 @@ def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:
             if ended_ns is not None:
                 gauge.add_metric([service.name, state.value], ended_ns / 1e9)
     return gauge
+
+
+def certificate_metrics(view: View) -> Iterable[Metric]:
+    """Return the expiration time and lifetime of the CA, node, user and ingress certificates."""
+    from skep.manager.certificates.core.expiry import list_expirations
+
+    expiry = GaugeMetricFamily(
+        "skep_cluster_certificate_expiry_timestamp_seconds",
+        "Expiration time of a certificate.",
+        labels=["kind", "name"],
+    )
+    lifetime = GaugeMetricFamily(
+        "skep_cluster_certificate_lifetime_seconds",
+        "Validity period of a certificate.",
+        labels=["kind", "name"],
+    )
+    rows = sorted(list_expirations(view), key=lambda row: -row.expires_at_ns)
+    # Viewers can read metrics but cannot list users, so only the earliest user is reported.
+    by_labels = {(row.kind, "" if row.kind == "user" else row.name): row for row in rows}
+    for labels, row in by_labels.items():
+        expiry.add_metric(labels, row.expires_at_ns / 1e9)
+        lifetime.add_metric(labels, row.lifetime_ns / 1e9)
+    return expiry, lifetime
+
+
+def backup_metrics(view: View, now_ns: int) -> Iterable[Metric]:
+    """Return the time of the last good backup and the health of each series that is in use."""
+    is_paused = any(row.is_paused for row in tuple(view.all(BackupSettings)))
+    paused = _gauge("skep_backups_paused", "1 while a restored cluster is paused.", int(is_paused))
+    if not view.count(BackupSeries):
+        return (paused,)
+    from skep.manager.backups.core.health import list_health
+
+    names = ["series", "volume", "stack", "slot"]
+    last = GaugeMetricFamily(
+        "skep_backup_last_success_timestamp_seconds",
+        "Start time of the latest good backup, or 0 if there is none.",
+        labels=names,
+    )
+    failed = GaugeMetricFamily(
+        "skep_backup_failed", "1 if the latest backup failed or is corrupt.", labels=names
+    )
+    overdue = GaugeMetricFamily(
+        "skep_backup_overdue", "1 if a scheduled backup is overdue.", labels=names
+    )
+    for row in list_health(view, now_ns):
+        # The backups of a removed volume are retained, and must not raise alerts as they age.
+        if row.is_scheduled or row.is_failed:
+            labels = [row.series_id, row.volume or "(cluster)", row.stack, str(row.slot)]
+            last.add_metric(labels, (row.last_good_at_ns or 0) / 1e9)
+            failed.add_metric(labels, int(row.is_failed or row.is_damaged))
+            overdue.add_metric(labels, int(row.is_overdue))
+    return paused, last, failed, overdue
 
 
 def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:

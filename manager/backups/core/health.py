@@ -11,7 +11,8 @@ from skep.manager.store.core.tables import View
 def list_health(view: View, now_ns: int) -> list[BackupHealth]:
     """Return the health of every series, sorted by volume. It contains no task output."""
     backups: dict[str, list[Backup]] = {}
-    for backup in view.all(Backup):
+    # Copy the rows, because metrics are collected in another thread.
+    for backup in tuple(view.all(Backup)):
         backups.setdefault(backup.series_id, []).append(backup)
     is_paused = get_settings(view).is_paused
     rows = sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot, row.id))

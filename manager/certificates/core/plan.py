@@ -168,7 +168,8 @@ def remove_obsolete(tx: Transaction, now_ns: int) -> None:
 def host_owners(view: View) -> dict[str, str]:
     """Return the hosts that need a certificate, mapped to their owners."""
     owners: dict[str, str] = {}
-    for service in view.all(Service):
+    # Copy the rows, because metrics are collected in another thread.
+    for service in tuple(view.all(Service)):
         for host in () if service.is_removing else routing_of(service.spec).secured:
             owners[host] = service.owner if owners.get(host, service.owner) == service.owner else ""
     return owners
