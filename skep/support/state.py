@@ -28,6 +28,7 @@ _READS: dict[str, tuple[str, dict[str, Any]]] = {
     "backups": ("Control/ListBackups", {}),
     "backup-policy": ("Control/GetBackupPolicy", {}),
     "backup-destinations": ("Control/ListBackupDestinations", {}),
+    "notifications": ("Control/GetNotifications", {}),
     "storage": ("Control/GetStorage", {}),
     "images": ("Control/ListImages", {}),
     "configs": ("Control/ListConfigs", {}),

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.support.local_cluster import LocalCluster, eventually
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.local_cluster import LocalCluster, eventually, get
 
 STACK = """
 name: shop
@@ -70,3 +72,17 @@ def test_key_is_printed_audited_and_not_leaked(cluster: LocalCluster) -> None:
     cluster.skep("backup", "policy", "rm")
     assert cluster.sdk.backup_policy.get().policy is None
     assert cluster.sdk.backup_policy.recovery_key() == key
+
+
+def test_manager_exports_backup_age_and_certificate_expiry(cluster: LocalCluster) -> None:
+    cluster.skep("backup", "policy", "set")
+    cluster.skep("backup", "run", "cluster", within_s=180)
+    address = next(row["metrics"] for row in cluster.processes() if row["name"] == "m1")
+    host, port = address.split(":")
+    text = get(host, int(port), 60, "/metrics")[1]
+    metrics = {family.name: family.samples for family in text_string_to_metric_families(text)}
+    (last,) = metrics["skep_backup_last_success_timestamp_seconds"]
+    assert last.value in [row.taken_at_ns / 1e9 for row in cluster.sdk.backups.list().backups]
+    certificates = metrics["skep_cluster_certificate_expiry_timestamp_seconds"]
+    assert {sample.labels["kind"] for sample in certificates} >= {"ca", "node"}
+    assert all(sample.value > last.value for sample in certificates)

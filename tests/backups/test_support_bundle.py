@@ -62,6 +62,8 @@ def plant_secrets(cluster: LocalCluster, s3: S3Server, directory: Path) -> list[
 
     eventually(has_leaks, 60)
     cluster.sdk.registries.login("registry.example.com", "canary-user", "canary-password")
+    cluster.skep("notify", "add", "http://canary:canary@127.0.0.1:9/canary-token")
+    assert cluster.run("notify", "test", within_s=120).returncode != 0
     keys = BackupCredentials(user=s3.manager.access_key, secret=s3.manager.secret_key)
     endpoint = BackupEndpoint(url=s3.url("canary-path"))
     cluster.sdk.backup_destinations.add("offsite", endpoint, keys, shared_credentials=True)
