@@ -254,6 +254,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "SetBackupDestination": _cluster,
         "RemoveBackupDestination": _cluster,
         "SetAutolock": _cluster,
+        "SetBackupPolicy": _cluster,
         "UpdateCluster": _cluster,
         "EnableStorage": _cluster,
     },
