@@ -209,7 +209,7 @@ SUITES: Mapping[str, Suite] = {
         "the web UI in Chromium; also records the README's animation",
         command=(*PYTEST, "--browser"),
         paths=("browser",),
-        packages={**_CHROMIUM, "img2webp": "webp"},
+        packages={**_CHROMIUM, "img2webp": "webp", "restic": "restic"},
     ),
     "docs": Suite(
         "the documentation's commands on five Debian machines, and the site's search",

@@ -37,7 +37,7 @@ from skep.domain.messages import (
     tables,
 )
 from skep.domain.rows import images as imagerows
-from skep.domain.rows import nodes, objects, pool, problems, stacks, updates, users
+from skep.domain.rows import nodes, notifications, objects, pool, problems, stacks, updates, users
 from skep.domain.rows import oneoffs as oneoffrows
 from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
@@ -55,6 +55,7 @@ MODULES = (
     objects,
     stacks,
     nodes,
+    notifications,
     logs,
     session,
     endpoints,
