@@ -31,6 +31,9 @@ LAZY_MUTATIONS: Mapping[str, str] = {
     "RemoveOldCopy": "skep.manager.moves.core.api",
     "RemoveBackupDestination": "skep.manager.backups.core.destinations",
     "RunBackup": "skep.manager.backups.api",
+    "RestoreBackup": "skep.manager.restores.core.requests",
+    "CancelRestore": "skep.manager.restores.core.requests",
+    "RecoverService": "skep.manager.restores.core.recovery",
     "RemoveBackup": "skep.manager.backups.api",
     "RemoveChannel": "skep.manager.notifications.core.channels",
 }
@@ -42,6 +45,8 @@ LAZY_READS: Mapping[str, str] = {
     "ListBackupDestinations": "skep.manager.backups.adapters.destinations",
     "GetBackupPolicy": "skep.manager.backups.policy_api",
     "GetRecoveryKey": "skep.manager.backups.policy_api",
+    "ListRestores": "skep.manager.restores.reads",
+    "PlanRecovery": "skep.manager.restores.reads",
     "ListBackups": "skep.manager.backups.api",
     "GetNotifications": "skep.manager.notifications.main",
 }

@@ -56,6 +56,8 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         ),
         (READERS, SMALL, "ListBackupDestinations"),
         (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
+        (READERS, SMALL, "ListRestores"),
+        (DEPLOYERS, SMALL, "RestoreBackup CancelRestore PlanRecovery RecoverService"),
         # A plan includes the stack's configs and secrets.
         (DEPLOYERS, BATCH, "PlanStack"),
         (

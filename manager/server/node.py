@@ -50,6 +50,7 @@ from skep.manager.server.autolock import Autolock, no_identity
 from skep.manager.server.backups import backups_child
 from skep.manager.server.mover import mover_child
 from skep.manager.server.notifier import notifier_child
+from skep.manager.server.restores import restores_child
 from skep.manager.server.tables import TableHandler
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.retention import TimeSeriesStorage
@@ -123,6 +124,7 @@ class ManagerNode:
         self._volumes = VolumeOperations(env, self.store, self._execs, self._audit.record)
         self.components.delete_volume_files = self._volumes.delete
         self.components.optional_children.append(partial(mover_child, self._execs))
+        self.components.optional_children.append(partial(restores_child, self._execs))
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes

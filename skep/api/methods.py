@@ -41,10 +41,12 @@ from skep.domain.messages import (
     managers,
     oneoffs,
     planning,
+    restores,
     session,
     tables,
 )
 from skep.domain.rows import moves, nodes, notifications, objects, pool, stacks, users
+from skep.domain.rows.restores import Restore
 
 
 class Streamed(enum.Flag):
@@ -139,6 +141,11 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ListImages": Method(images.ListImagesRequest, images.ListImagesResponse),
         "GetVolume": Method(control.GetRequest, files.VolumeView),
         "ListVolumes": Method(files.ListVolumesRequest, files.ListVolumesResponse),
+        "RestoreBackup": Method(restores.RestoreBackupRequest, Restore),
+        "CancelRestore": Method(restores.CancelRestoreRequest, Restore),
+        "ListRestores": Method(restores.ListRestoresRequest, restores.ListRestoresResponse),
+        "PlanRecovery": Method(control.GetRequest, restores.RecoveryPlan),
+        "RecoverService": Method(restores.RecoverServiceRequest, Restore),
         "CreateVolume": Method(files.CreateVolumeRequest, files.VolumeView),
         "RemoveVolume": Method(control.RemoveRequest, control.RemoveResponse),
         "MoveVolumes": Method(moves.MoveVolumesRequest, moves.VolumeMovesResponse),

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from skep.client.backup_policy import ClusterBackupPolicy
     from skep.client.backups import Backups
     from skep.client.destinations import BackupDestinations
+    from skep.client.restores import Restores
     from skep.explain.changes import Change
 
 # Long enough to survive an election and one or two dead managers, short enough for interactive use.
@@ -143,6 +144,13 @@ class Cluster:
         self.users = Users(caller)
         self.budgets = Budgets(caller)
         self.autolock = Autolock(caller)
+
+    @cached_property
+    def restores(self) -> Restores:
+        """Operations that restore and verify backups."""
+        from skep.client.restores import Restores
+
+        return Restores(self._caller)
 
     @cached_property
     def backup_policy(self) -> ClusterBackupPolicy:

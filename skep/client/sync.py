@@ -42,6 +42,7 @@ from skep.client import (
     moves,
     notifications,
     objects,
+    restores,
     runs,
     stacks,
     users,
@@ -238,6 +239,19 @@ class Jobs(Blocking[jobs.Jobs]):
     wait = blocking(jobs.Jobs.wait)
     pause = blocking(jobs.Jobs.pause)
     resume = blocking(jobs.Jobs.resume)
+
+
+class Restores(Blocking[restores.Restores]):
+    """Operations on restores. The leader runs them, so they continue without the client."""
+
+    start = blocking(restores.Restores.start)
+    verify = blocking(restores.Restores.verify)
+    plan_recovery = blocking(restores.Restores.plan_recovery)
+    recover = blocking(restores.Restores.recover)
+    cancel = blocking(restores.Restores.cancel)
+    get = blocking(restores.Restores.get)
+    list = blocking(restores.Restores.list)
+    wait = blocking(restores.Restores.wait, callback="progress")
 
 
 class Runs(Blocking[runs.Runs]):
@@ -508,6 +522,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.services = Services(inner.services, loop)
         self.tasks = Tasks(inner.tasks, loop)
         self.jobs = Jobs(inner.jobs, loop)
+        self.restores = Restores(inner.restores, loop)
         self.runs = Runs(inner.runs, loop)
         self.stacks = Stacks(inner.stacks, loop)
         self.networks = Networks(inner.networks, loop)

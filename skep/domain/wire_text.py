@@ -153,3 +153,10 @@ def revision_annotation(revision: int, reason: str | None = None) -> str:
 def annotated_revision(text: str) -> str:
     """Return the "revision N" part of a `revision_annotation`."""
     return text.partition(":")[0]
+
+
+def is_data_unavailable(error: str, down_nodes: list[str]) -> bool:
+    """Return whether a scheduling error reports data that is lost, or on one of these nodes."""
+    if re.search("was lost with node|predates the cluster restore|which no longer exists", error):
+        return True
+    return any(name in down_nodes for name in re.findall(r" is on node ([\w.-]+)", error))

@@ -396,6 +396,10 @@ def _diagnose_pending(
     advice = [
         text for name, text in _filter_advice(service, nodes).items() if name in failed_filters
     ]
+    down = [node.name for node in nodes.values() if node.state is NodeState.DOWN]
+    if wire_text.is_data_unavailable(reason, down):
+        recover = command(f"skep service recover {task.as_origin().service_name}")
+        advice.append("to see the backups and continue on another node: " + recover)
     return f"pending for {since}: {reason}", join(advice)
 
 

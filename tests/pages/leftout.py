@@ -35,6 +35,7 @@ LEFT_OUT = {
     ("moving-volumes.md", "*"): MOVES,
     ("cli.md", "skep volume move *"): MOVES,
     ("storage.md", "gluster *"): GLUSTER,
+    ("restore.md", "skep backup *"): "requires backups: tests/backups/test_restore.py covers it",
     ("storage.md", "ss -K *"): GLUSTER,
     ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
     (

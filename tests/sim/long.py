@@ -82,6 +82,7 @@ SCENARIOS = {
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "member-data": "tests.sim.scenarios.member_data:member_data",
+    "restores": "tests.sim.scenarios.restores:restores",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",

@@ -168,6 +168,7 @@ STEPS = (
     "rare-tests",
     "repaired-jobs",
     "restart-loop",
+    "restores",
     "stable-addresses",
     "stacks",
     "notifications",

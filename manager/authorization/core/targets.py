@@ -26,6 +26,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.messages.files import CreateVolumeRequest, SetRegistryRequest
+from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.images import Image, builtin_images
 from skep.domain.rows.objects import (
@@ -38,6 +39,7 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
+from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import is_allowed
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -167,6 +169,14 @@ def _new_volume(view: View, request: CreateVolumeRequest) -> Iterator[Object]:
     yield view.named(Volume, request.name) or Volume(id=VolumeId(""), name=request.name)
 
 
+def _restored(view: View, request: RestoreBackupRequest) -> Iterable[Object]:
+    """Return the volume or preview. Backups of a removed volume are filtered by their stack."""
+    volume = view.named(Volume, request.volume)
+    if volume is None:
+        return ()
+    return _stacks(f"{volume.stack}-{request.preview}") if request.preview else (volume,)
+
+
 def _new_credentials(view: View, request: SetRegistryRequest) -> Iterator[Object]:
     yield Registry(id=RegistryId(""), name=registry_name(request.name), username="", password="")
 
@@ -236,6 +246,9 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RemoveSecret": _by_ref(Secret),
         "SetRegistry": _new_credentials,
         "RemoveRegistry": _removed_credentials,
+        "RestoreBackup": _restored,
+        "CancelRestore": _by_ref(Restore),
+        "RecoverService": _by_ref(Service),
         "CreateVolume": _new_volume,
         "RemoveVolume": _by_ref(Volume),
         "RenewVolume": _by_ref(Volume),

@@ -17,6 +17,7 @@ from skep.domain.rows.backups import (
     RepositoryLocation,
 )
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.restores import Restore
 from skep.manager.backups.core.retention import select_retained
 from skep.manager.backups.core.settings import get_settings
 from skep.manager.store.core.tables import View
@@ -50,7 +51,8 @@ def find_latest_good(view: View, series_id: str) -> Backup | None:
 
 def list_in_use(view: View) -> set[str]:
     """Return the IDs of the backups that are being restored or verified."""
-    return set()
+    active = (restore for restore in view.all(Restore) if not restore.is_finished)
+    return {part.backup_id for restore in active for part in restore.parts}
 
 
 def expire(tx: Transaction, series_id: str) -> None:

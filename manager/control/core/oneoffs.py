@@ -64,6 +64,20 @@ def start_one_off(
         CallError: The service does not exist or is being removed, its default command must not
             run now, or a manager has not been upgraded.
     """
+    return create_run(tx, request, new_id, is_recorded=True)
+
+
+def create_run(
+    tx: Transaction,
+    request: StartOneOffRequest,
+    new_id: Callable[[], str],
+    *,
+    is_recorded: bool = False,
+) -> OneOffView:
+    """Create a run, as `start_one_off` does.
+
+    If `is_recorded` is set, the run joins the service's history and counts as a possible migration.
+    """
     _check_request(request)
     _check_managers(tx)
     parent = _find_parent(tx, request.ref)
@@ -94,8 +108,9 @@ def start_one_off(
         job=JobStatus(),
         one_off=OneOff(origin=origin, author=author_of(tx), excludes_service=excludes_service),
     )
-    _trim_history(tx, parent)
-    record_run(tx, parent)
+    if is_recorded:
+        _trim_history(tx, parent)
+        record_run(tx, parent)
     tx.create(service)
     tx.create(_build_revision(tx, service, parent))
     tx.create(task)

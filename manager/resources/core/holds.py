@@ -229,11 +229,12 @@ def _select_slots(view: View, users: Iterable[Task], with_dependents: bool) -> S
         wanted = {task.slot for task in view.tasks_of_service(service_id) if task.is_wanted}
         selected[service_id] = () if wanted <= slots else tuple(sorted(slots))
     for service_id in numbers if with_dependents else ():
-        selected |= {row.id: () for row in _find_dependents(view, find(view, Service, service_id))}
+        selected |= {row.id: () for row in find_dependents(view, find(view, Service, service_id))}
     return selected
 
 
-def _find_dependents(view: View, service: Service) -> list[Service]:
+def find_dependents(view: View, service: Service) -> list[Service]:
+    """Return the services in a stack that depend on a service, directly or indirectly."""
     stack = view.get(Stack, service.stack_id or "")
     edges: dict[str, list[str]] = {}
     for dependency in () if stack is None else stack.spec.dependencies:

@@ -32,7 +32,7 @@ _LOST_ENTIRELY = (LostVolume(service_name="", slot=0, node_name=""),)
 def find_volume_blocker(view: View, node: Node) -> str:
     """Explain which volume data would be lost by removing a node, or return "" if none."""
     users: dict[str, set[str]] = {}
-    for volume, place in _only_copies_on(view, node):
+    for volume, place in only_copies_on(view, node):
         users.setdefault(volume.name, set()).add(place.service_name)
     if not users:
         return ""
@@ -57,7 +57,7 @@ def find_volume_blocker(view: View, node: Node) -> str:
 def lose_volumes(tx: Transaction, node: Node) -> None:
     """Record the slots that lose their data when a node is removed."""
     lost: dict[str, list[LostVolume]] = {}
-    for volume, place in _only_copies_on(tx, node):
+    for volume, place in only_copies_on(tx, node):
         lost.setdefault(volume.id, []).append(_as_lost(place, node.name))
     for volume in tx.all(Volume):
         places = []
@@ -164,7 +164,7 @@ def _as_lost(place: VolumeLocation, node_name: str) -> LostVolume:
     return LostVolume(service_name=place.service_name, slot=place.slot, node_name=node_name)
 
 
-def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocation]]:
+def only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocation]]:
     """Yield the volume and location for each slot whose data exists only on this node."""
     for volume in view.all(Volume):
         for place in volume.locations:

@@ -124,6 +124,8 @@ class StorageReader:
     def read(self, service: Service, spec: ServiceSpec) -> ServiceStorage | None:
         """Return the storage of tasks with this spec, or None if they cannot have any."""
         one_off = service.one_off
+        if one_off and one_off.restore_id:
+            return None
         if one_off and (origin := self._view.get(Service, one_off.origin.service_id)):
             # A run stands in for a slot of its service, and mounts retained volumes by name.
             task = replace(spec.task, scratch_volumes=True)

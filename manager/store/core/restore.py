@@ -19,6 +19,7 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.restores import Restore
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.store.core.command import Database
@@ -27,6 +28,7 @@ from skep.manager.store.core.tables import KINDS, View
 # These rows belong to the old cluster's machines, clients, and users. Services get new tasks, and
 # the new cluster has its own CA and users.
 _NOT_RESTORED = (
+    Restore,
     *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, User),
     *(StoragePool, Image, VolumeMove),
 )

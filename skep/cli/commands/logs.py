@@ -265,8 +265,8 @@ def parse_tail(text: str) -> int | None:
     return int(text)
 
 
-def parse_since(text: str | None, now_ns: int) -> int | None:
-    """Parse --since into a wall-clock time in nanoseconds.
+def parse_since(text: str | None, now_ns: int, flag: str = "--since") -> int | None:
+    """Parse the value of `flag` into a wall-clock time in nanoseconds.
 
     Accepts a duration before now, a Unix timestamp or an ISO 8601 date. Raises Failure.
     """
@@ -283,7 +283,7 @@ def parse_since(text: str | None, now_ns: int) -> int | None:
         return int(datetime.fromisoformat(text).astimezone(UTC).timestamp() * SECOND_NS)
     except (ValueError, OverflowError):
         raise Failure(
-            f"invalid --since '{text}': must be a duration such as 10s or 2h, or a timestamp such "
+            f"invalid {flag} '{text}': must be a duration such as 10s or 2h, or a timestamp such "
             "as 2026-01-31T12:00:00Z",
             Exit.USAGE,
         ) from None

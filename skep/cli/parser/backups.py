@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
+from skep.cli.parser import restores
 from skep.cli.parser.backup_policy import add_policy_commands
 from skep.cli.parser.destinations import destination
 from skep.cli.parser.options import Subparsers, command, listing, stale, target
@@ -43,6 +44,7 @@ def backup(backup: Subparsers) -> None:
         parser.argument("name", "NAME", text, nargs="?", default="")
     run.switch("--check", "also read all earlier backups, to detect corruption")
     run.switch("-d --detach", "exit immediately instead of waiting")
+    restores.add_backup_commands(backup)
     rm = command(backup, "rm", "backups.rm", BackupRemoveOptions, "delete backups", target)
     rm.refs("ID")
     rm.switch("-f --force", "do not prompt for confirmation")

@@ -33,6 +33,7 @@ from skep.cli.parser.options import (
     wait_only_flags,
     waiting,
 )
+from skep.cli.parser.restores import add_recover_command
 
 QUIET = "suppress progress output"
 
@@ -114,6 +115,7 @@ def add(service: Subparsers) -> None:
     ).refs("SERVICE")
     text = "diagnose services that are not in their desired state"
     command(service, "why", "why.why", ServiceWhyOptions, text, target, report).refs("SERVICE|TASK")
+    add_recover_command(service)
     text = "fetch the logs of services or tasks"
     logs_parser = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
     logs_parser.refs("SERVICE|TASK")

@@ -35,3 +35,5 @@ class OneOff(Struct, frozen=True, kw_only=True):
     """Why the managers stopped the run, if they did."""
     finished_at_ns: int | None = None
     """When the run finished and released its secrets, configs, networks and volumes."""
+    restore_id: str = ""
+    """Set if a restore created the run. The restore, not the scheduler, manages its storage."""

@@ -57,6 +57,7 @@ from tests.sim.ablations import (
     notifications,
     permissions,
     readiness,
+    restores,
     stacks,
     storage,
 )
@@ -534,6 +535,7 @@ ABLATIONS = {
     **permissions.PERMISSIONS,
     **budgets.BUDGETS,
     **moves.MOVES,
+    **restores.RESTORES,
     **member_data.MEMBER_DATA,
     **stacks.STACKS,
 }

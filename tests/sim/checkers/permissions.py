@@ -30,6 +30,7 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
+from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -66,6 +67,7 @@ class PermissionChecker:
         # These outlive their rows: removals and rollbacks continue for a removed user.
         self._patterns: dict[str, tuple[str, ...]] = {}
         self._stack_names: dict[str, str] = {}
+        self._restore_authors: dict[str, Identity | None] = {}
         self._is_first_command = True
 
     def check_transaction(self, tx: Transaction, caller: Caller | None, term: int | None) -> None:
@@ -87,7 +89,12 @@ class PermissionChecker:
             self._check_ownership(tx, rows, actor.identity)
         author = None if term is not None else _find_author(tx, caller)
         for old, new in rows:
-            if isinstance(new, Service | Stack | StackRevision):
+            if old is None and isinstance(new, Restore):
+                self._restore_authors[new.id] = author
+            elif old is None and isinstance(new, Service) and new.one_off and author is None:
+                # The run of a restore may have only what the requester could grant now.
+                self._check_specs(tx, old, new, self._restore_authors.get(new.one_off.restore_id))
+            elif isinstance(new, Service | Stack | StackRevision):
                 self._check_specs(tx, old, new, author)
 
     def applied(self, changes: Sequence[Change], tables: View) -> None:
@@ -195,7 +202,7 @@ class PermissionChecker:
         match row:
             case Stack():
                 return row.name
-            case Config() | Secret() | Volume():
+            case Config() | Secret() | Restore() | Volume():
                 return row.stack
             case Registry():
                 return row.name.partition("@")[0] if "@" in row.name else None

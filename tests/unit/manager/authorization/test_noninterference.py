@@ -85,6 +85,7 @@ from tests.unit.manager.server.test_deployers import (
     BACKUP,
     CREATED,
     IMAGE,
+    RESTORE,
     SERIES,
     attempts,
     refs,
@@ -277,6 +278,7 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         # Responses that are cached for an admin must not reach the user.
         act_as(Role.ADMIN, "root")
         await manager.create(IMAGE, replace(SERIES, error_detail=value), BACKUP)
+        await manager.create(replace(RESTORE, error=value, output=value))
         network = NetworkSpec(name="bank_net", labels=((STACK_LABEL, "bank"),))
         await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
         await manager.call("Watch", WatchRequest(from_version=0))
@@ -313,7 +315,7 @@ def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None
 
 def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
-    calls += " GetHistory Watch Logs Show Calls ListBackups"
+    calls += " GetHistory Watch Logs Show Calls ListBackups ListRestores"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
         *(f"Control/{name}" for name in calls.split()),
         *(f"Execution/{name}" for name in ("Exec", "Observe", "Volume")),

@@ -51,10 +51,16 @@ from skep.domain.messages.images import PushRequest
 from skep.domain.messages.logs import LogsRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
+from skep.domain.messages.restores import (
+    CancelRestoreRequest,
+    RecoverServiceRequest,
+    RestoreBackupRequest,
+)
 from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import LostVolume, Service, Volume
+from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
@@ -93,6 +99,9 @@ BACKUP = Backup(
     repository=RepositoryLocation(destination="nodes", path="volumes/bank"),
     snapshot_id="0" * 64,
     taken_at_ns=1,
+)
+RESTORE = Restore(
+    id="bank-restore", target=RestoreTarget.NEW, parts=(), stack="bank", phase=RestorePhase.FAILED
 )
 BANK = StackSpec(name="bank", services=(WEB, JOB), networks=(NetworkSpec(name="bank_net"),))
 
@@ -174,6 +183,10 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 ),
                 "RunBackup": RunBackupRequest(request_id="", ref="bank"),
                 "RunJob": RunJobRequest(request_id="", ref="bank_job"),
+                "RestoreBackup": RestoreBackupRequest(request_id="", volume="bank_data"),
+                "CancelRestore": CancelRestoreRequest(request_id="", ref=RESTORE.id),
+                "RecoverService": RecoverServiceRequest(request_id="", ref="bank_web"),
+                "PlanRecovery": GetRequest(ref="bank_web"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", is_paused=True),
                 "StopStack": StackServicesRequest(request_id="", ref="bank"),
                 "StartStack": StackServicesRequest(request_id="", ref="bank"),
@@ -252,6 +265,7 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             await stage.node.store.update(lambda tx: tx.create(IMAGE))
             await stage.node.store.update(lambda tx: tx.create(BACKUP))
             await stage.node.store.update(lambda tx: tx.create(SERIES))
+            await stage.node.store.update(lambda tx: tx.create(RESTORE))
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
             task = next(iter(tables.tasks_of_service(service.id)))
             requests = attempts(task.id, service.version)

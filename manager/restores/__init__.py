@@ -1,0 +1,1 @@
+"""Restores and verifies backups, and recovers services that have lost their data."""

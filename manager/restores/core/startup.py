@@ -1,0 +1,73 @@
+"""Determines whether services have started successfully with restored data."""
+
+from __future__ import annotations
+
+from skep.domain.base import SECOND_NS, NodeId
+from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.restores import Restore
+from skep.domain.rows.states import TaskState
+from skep.manager.resources.core import holds
+from skep.manager.resources.core.volumes import volume_views
+from skep.manager.restores.core.placement import get_volume
+from skep.manager.rpc.errors import failed_precondition
+from skep.manager.store.core.tables import View
+
+# Without a health check, a server that rejects its files is RUNNING until it exits.
+MONITOR_NS = 5 * SECOND_NS
+# In addition to the time that the health check allows. It covers a database's crash recovery.
+START_LIMIT_NS = 600 * SECOND_NS
+# A task may fail once or twice while the services that it connects to are starting.
+FAILURES_LIMIT = 3
+
+
+def get_held_node(volume: Volume, restore: Restore) -> NodeId | None:
+    """Return the node whose copy is being replaced, or None if all nodes share the files."""
+    return restore.node_id if volume.locations else None
+
+
+def find_starting_service(view: View, restore: Restore, now_ns: int) -> str:
+    """Return the name of a user of the restored volume that is not stable yet, or "".
+
+    Raises:
+        CallError: A service keeps failing, or has not become healthy in time.
+    """
+    volume = get_volume(view, restore.parts[0])
+    node_id = get_held_node(volume, restore)
+    users = [task for task in holds.find_users(view, volume, node_id) if task.is_wanted]
+    starting = ""
+    for name in volume_views(view, [volume])[0].services:
+        service = view.named(Service, name)
+        if service is None or service.spec.mode.is_job:
+            continue
+        tasks = [task for task in users if task.service_id == service.id]
+        failed = [
+            task
+            for task in view.tasks_of_service(service.id)
+            if task.status.state in (TaskState.FAILED, TaskState.REJECTED)
+            and (task.finished_at_ns or 0) > restore.phase_at_ns
+            and node_id in (None, task.node_id)
+        ]
+        if not _is_stable(service, tasks, failed, restore, now_ns):
+            starting = name
+    return starting
+
+
+def _is_stable(
+    service: Service, tasks: list[Task], failed: list[Task], restore: Restore, now_ns: int
+) -> bool:
+    if any(task.lost_at_ns is not None for task in tasks):
+        # The task may be serving clients, whose writes a revert would discard.
+        return False
+    if tasks and all(task.status.is_available for task in tasks):
+        return all(now_ns - (task.healthy_at_ns or now_ns) >= MONITOR_NS for task in tasks)
+    if failed:
+        last = max(failed, key=lambda task: task.finished_at_ns or 0)
+        has_given_up = not tasks and now_ns - (last.finished_at_ns or 0) >= MONITOR_NS
+        if has_given_up or sum(task.slot == last.slot for task in failed) >= FAILURES_LIMIT:
+            raise failed_precondition(
+                f"{last.name} failed with the restored data: {last.status.error}"
+            )
+    limit_ns = START_LIMIT_NS + service.spec.task.run.start_bound_ns
+    if tasks and now_ns - restore.phase_at_ns > limit_ns:
+        raise failed_precondition(f"{service.name} did not become healthy with the restored data")
+    return not (tasks or failed or service.holds)

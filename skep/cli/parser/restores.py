@@ -1,0 +1,105 @@
+"""Flags for the commands that restore backups: `skep backup ...` and `skep service recover`."""
+
+from __future__ import annotations
+
+from skep.cli.options import ClusterOptions, ListOptions, ServiceRefOptions
+from skep.cli.parser.options import Subparsers, command, listing, target
+from skep.cli.parser.parser import Parser
+
+
+class BackupSelectionOptions(ClusterOptions):
+    """Options that select a backup and the node that receives it."""
+
+    at: str | None
+    backup: str
+    node: str
+    detach: bool
+
+
+class BackupRestoreOptions(BackupSelectionOptions):
+    """Options for `skep backup restore`."""
+
+    volume: str
+    slot: int | None
+    to: str
+    preview: str
+    ignore_budget: bool
+    force: bool
+
+
+class BackupVerifyOptions(BackupSelectionOptions):
+    """Options for `skep backup verify`."""
+
+    volume: str
+    slot: int | None
+    check: str
+
+
+class RestoreListOptions(ClusterOptions, ListOptions):
+    """Options for `skep backup restores`."""
+
+
+class RestoreCancelOptions(ClusterOptions):
+    """Options for `skep backup cancel`."""
+
+    ref: str
+    force: bool
+    detach: bool
+
+
+class ServiceRecoverOptions(BackupSelectionOptions, ServiceRefOptions):
+    """Options for `skep service recover`."""
+
+    ref: str
+    latest: bool
+    empty: bool
+    existing: bool
+    allow_empty: bool
+    force: bool
+
+
+def _selection(parser: Parser) -> None:
+    text = "use the latest backup at or before a time, such as '2026-01-31 12:00' or 2h"
+    parser.value("--at", "TIME", text)
+    parser.value("--backup", "ID", "use this backup", default="")
+    parser.value("--node", "NODE", "node that receives the data", default="")
+    parser.switch("-d --detach", "exit immediately instead of waiting")
+
+
+def add_backup_commands(backup: Subparsers) -> None:
+    """Add `skep backup restore`, `verify`, `restores` and `cancel`."""
+    text = "restore a volume from a backup, and restart its services"
+    restore = command(backup, "restore", "restores.restore", BackupRestoreOptions, text, target)
+    text = "restore a backup into a scratch volume, and check it"
+    verify = command(backup, "verify", "restores.verify", BackupVerifyOptions, text, target)
+    for parser in (restore, verify):
+        parser.argument("volume", "VOLUME")
+        _selection(parser)
+        parser.value("--slot", "N", "replica whose backup to use, if each has a copy", type=int)
+    restore.value("--to", "NAME", "restore into a new volume", default="")
+    restore.value("--preview", "NAME", "restore into a preview of the stack", default="")
+    restore.switch("--ignore-budget", "stop the services even if a disruption budget forbids it")
+    restore.switch("-f --force -y --yes", "do not prompt before replacing data")
+    text = "shell command that checks the data (default: x-backup.verify)"
+    verify.value("--check", "LINE", text, default="")
+    text = "list restores and verifications"
+    command(backup, "restores", "restores.ls", RestoreListOptions, text, listing, target)
+    text = "cancel a restore, and revert to the previous data"
+    cancel = command(backup, "cancel", "restores.cancel", RestoreCancelOptions, text, target)
+    cancel.argument("ref", "ID")
+    cancel.switch("--force", "stop waiting for the node of a restore that is already reverting")
+    cancel.switch("-d --detach", "exit immediately instead of waiting")
+
+
+def add_recover_command(service: Subparsers) -> None:
+    """Add `skep service recover`."""
+    text = "recover a service whose data is on a failed node"
+    handler = "service_recovery.recover"
+    recover = command(service, "recover", handler, ServiceRecoverOptions, text, target)
+    recover.argument("ref", "SERVICE")
+    recover.switch("--latest", "use the latest backup of each volume")
+    _selection(recover)
+    recover.switch("--existing", "use the files on the old node, or on --node")
+    recover.switch("--empty", "start without any data")
+    recover.switch("--allow-empty", "let volumes that have no backup start empty")
+    recover.switch("-f --force -y --yes", "do not prompt for confirmation")

@@ -1,0 +1,75 @@
+"""Restores dumps of a real PostgreSQL server that runs in a container, as a deployer."""
+
+from __future__ import annotations
+
+import json
+
+from tests.compose.cluster import Cluster
+from tests.support import hubimages
+from tests.support.images import archive_of
+from tests.support.local_cluster import eventually
+
+WITHIN_S = 180.0
+# Like the official image, this initializes an empty volume with a temporary server that listens
+# only on its Unix socket. Here, anything that is loaded into that server is discarded.
+ENTRYPOINT = """
+if [ ! -e $$PGDATA/PG_VERSION ]; then
+  mkdir -p /run/postgresql; chown postgres /run/postgresql
+  setpriv --reuid=postgres --regid=postgres --clear-groups sh -ec '
+    initdb -N -D /tmp/init; pg_ctl -D /tmp/init -o "-c listen_addresses=" start
+    sleep 8; pg_ctl -D /tmp/init stop'
+fi
+exec postgres-entrypoint postgres
+"""
+DATABASE = {
+    "image": "postgres:17",
+    "entrypoint": ["sh", "-ec", ENTRYPOINT],
+    "volumes": ["/var/lib/postgresql/data"],
+    "environment": {"POSTGRES_PASSWORD": "secret"},
+    "healthcheck": {"test": "pg_isready -U postgres", "interval": "1s", "retries": 120},
+    "deploy": {"placement": {"constraints": ["node.role == worker"]}},
+    "x-backup": {
+        "dump": "pg_dump -U postgres -Fc postgres",
+        "restore": "pg_restore -U postgres -d postgres --exit-on-error",
+        "verify": "psql -U postgres -Atc 'select count(*) > 0 from orders' | grep t",
+    },
+}
+
+
+def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
+    archive = archive_of({"postgres:17": hubimages.images()["library/postgres:17"]})
+    for node in machines.nodes[1:]:
+        node.execute("docker", "load", stdin=archive)
+    machines.add_user("anna", "--role", "deployer", "--stacks", "shop")
+    project = machines.project("shop", {"compose.yml": json.dumps({"services": {"db": DATABASE}})})
+    project.skep("context", "use", "anna")
+    project.skep("deploy")
+    execute = ("exec", "shop_db.1", "--")
+    eventually(lambda: not project.run(*execute, "pg_isready", "-h", "db").returncode, WITHIN_S)
+
+    def query(sql: str) -> str:
+        return project.skep(*execute, "psql", "-U", "postgres", "-Atc", sql).strip()
+
+    query("create table orders as select generate_series(1, 50000) as id")
+    (volume,) = (row["name"] for row in project.rows("volume", "ls"))
+    project.skep("backup", "run", "shop")
+    query("delete from orders")
+
+    assert "passed the check" in project.skep("backup", "verify", volume)
+    check = ("--check", "echo interfaces: $(ls /sys/class/net); pg_isready -h db")
+    output = project.skep("backup", "verify", volume, *check, codes=(1,))
+    assert "no response" in output
+    assert "eth" not in output.partition("interfaces:")[2].splitlines()[0]
+    assert query("select count(*) from orders") == "0"
+
+    project.skep("backup", "restore", volume, "-y")
+    assert query("select count(*) from orders") == "50000"
+    for node in machines.nodes:
+        assert b"_verify-" not in node.run("docker", "volume", "ls").stdout
+
+    name = project.rows("service", "ps", "shop_db")[0]["node"]
+    next(node for node in machines.nodes if node.name == name).power_off()
+    why = ("service", "why", "shop_db")
+    eventually(lambda: "skep service recover" in project.run(*why).stdout, WITHIN_S)
+    project.skep("service", "recover", "shop_db", "--latest", "-y")
+    assert query("select count(*) from orders") == "50000"

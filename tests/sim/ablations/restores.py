@@ -1,0 +1,21 @@
+"""Ablations of the safeguards that keep tasks away from a volume during a restore."""
+
+from __future__ import annotations
+
+from skep.manager.restores.core import outcomes, steps
+from tests.sim.ablations.ablation import Ablation
+
+RESTORES = {
+    "a restore replaces files only after their tasks have exited": Ablation(
+        lambda patch: patch.setattr(steps, "_find_writer", lambda *_: ""),
+        "restores",
+        range(3),
+        ("replaced under a running task",),
+    ),
+    "a failed restore keeps services stopped until the previous data is back": Ablation(
+        lambda patch: patch.setattr(outcomes, "has_displaced_data", lambda *_: False),
+        "restores",
+        range(3),
+        ("started without complete data",),
+    ),
+}

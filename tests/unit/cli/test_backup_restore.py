@@ -1,0 +1,216 @@
+"""`skep backup restore`, `skep backup verify` and `skep service recover`, with scripted nodes."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.domain.rows.backups import Backup, BackupKind
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.restores import Restore, RestorePhase
+from skep.domain.rows.states import TaskState
+from skep.errors import CallError, Code
+from skep.manager.restores import jobs
+from skep.manager.restores.core.lost import restore_lost_volumes
+from tests.support.inprocess import Exit, Hold, Run
+from tests.support.inprocess.shell import Shell
+from tests.support.restores import NODE_ATTRIBUTES, add_backup
+
+STACK = """\
+services:
+  db:
+    image: db
+    x-engine: docker
+    command: serve
+    volumes: ["data:/data", "logs:/logs"]
+    x-backup: {dump: save, restore: load, volumes: [/data]}
+  web: {command: web, depends_on: [db]}
+  tail: {image: tail, x-engine: docker, volumes: ["logs:/logs:ro"]}
+volumes: {data: , logs: }
+"""
+
+
+class Nodes:
+    """Records the actions of jobs, and fails the actions in `failing`."""
+
+    def __init__(self) -> None:
+        self.actions: list[str] = []
+        self.failing: dict[str, Code] = {}
+
+    async def run_job(self, execs: object, node_id: str, job: BackupJob) -> BackupResult:
+        self.actions.append(job.action.value)
+        if job.action.value in self.failing:
+            raise CallError(self.failing[job.action.value], "the disk failed")
+        return BackupResult()
+
+
+@pytest.fixture(autouse=True)
+def nodes(shell: Shell) -> Iterator[Nodes]:
+    cluster = shell.cluster
+    for node in map(cluster.node, ("w1", "w2", "w3")):
+        attributes = tuple(sorted((*node.description.attributes, *NODE_ATTRIBUTES)))
+        cluster.put(node, description=replace(node.description, attributes=attributes))
+    cluster.agents.script(None, Run())
+    succeed(shell, f"deploy shop -c {shell.file(STACK)}")
+    for kind in (BackupKind.DUMP, BackupKind.FILES):
+        cluster.write(partial(add_backup, name="shop_data", backup_id=kind.value, kind=kind))
+    nodes = Nodes()
+    with mock.patch.object(jobs, "run_job", nodes.run_job):
+        yield nodes
+
+
+def succeed(shell: Shell, line: str) -> str:
+    assert shell.skep(line) == 0, shell.err
+    return shell.out.strip()
+
+
+def fail(shell: Shell, line: str) -> str:
+    assert shell.skep(line) != 0, shell.out
+    return shell.err
+
+
+def get_volume(shell: Shell, name: str = "shop_data") -> Volume:
+    return next(volume for volume in shell.cluster.all(Volume) if volume.name == name)
+
+
+def is_running(shell: Shell, service: str) -> bool:
+    return any(t.is_wanted and t.status.is_available for t in shell.cluster.tasks(service))
+
+
+def wait_for(shell: Shell, phase: RestorePhase) -> None:
+    shell.cluster.wait_until(lambda: shell.cluster.all(Restore)[-1].phase is phase)
+
+
+def kill_database_node(shell: Shell) -> str:
+    name = get_volume(shell).locations[0].node_id.removesuffix("-id")
+    shell.cluster.kill_node(name)
+    return name
+
+
+def test_restore_confirms_and_restarts_only_users_and_dependents(
+    shell: Shell, nodes: Nodes
+) -> None:
+    assert "restart shop_db, shop_web?" in fail(shell, "backup restore shop_data")
+    assert "no matching backup" in fail(shell, "backup restore shop_data -y --at 2020-01-01")
+    assert not shell.cluster.all(Restore)
+    succeed(shell, "backup restore shop_data -y")
+    assert nodes.actions == ["stage", "swap", "commit"]
+    counts = [len(shell.cluster.tasks(f"shop_{name}")) for name in ("db", "web", "tail")]
+    assert counts == [2, 2, 1]
+    assert "completed" in succeed(shell, "backup restores")
+    shell.cluster.put(shell.cluster.all(Backup)[-1], is_damaged=True)
+    assert "corrupt" in fail(shell, "backup restore shop_data -y")
+
+
+def test_crash_with_the_restored_data_reverts(shell: Shell, nodes: Nodes) -> None:
+    succeed(shell, "backup restore shop_data -yd")
+    wait_for(shell, RestorePhase.STARTING)
+    shell.cluster.agents.script("shop_db", Exit(1, after_s=1.0))
+    wait_for(shell, RestorePhase.FAILED)
+    assert nodes.actions == ["stage", "swap", "revert"]
+
+
+def test_interrupted_dump_is_never_sent_twice(shell: Shell, nodes: Nodes) -> None:
+    nodes.failing = {"load-dump": Code.UNKNOWN}
+    assert "interrupted" in fail(shell, "backup restore shop_data -y --backup dump")
+    assert nodes.actions == ["stage", "swap", "load-dump", "revert"]
+    shell.cluster.wait_until(lambda: is_running(shell, "shop_web"))
+
+
+def test_database_that_is_killed_after_loading_is_reverted(shell: Shell, nodes: Nodes) -> None:
+    shell.cluster.agents.holds_shutdown = True
+    succeed(shell, "backup restore shop_data -d --backup dump --to shop_copy")
+    wait_for(shell, RestorePhase.FLUSHING)
+    (run,) = (row for row in shell.cluster.all(Service) if row.one_off)
+    shell.cluster.report(shell.cluster.tasks(run.name)[0], TaskState.SHUTDOWN, exit_code=137)
+    wait_for(shell, RestorePhase.FAILED)
+    assert "shop_copy" not in succeed(shell, "volume ls")
+
+
+def test_abandoned_revert_blocks_the_volume_until_it_is_restored(
+    shell: Shell, nodes: Nodes
+) -> None:
+    nodes.failing = dict.fromkeys(("swap", "revert"), Code.FAILED_PRECONDITION)
+    restore_id = succeed(shell, "backup restore shop_data -yd")
+    shell.cluster.wait_until(lambda: nodes.actions.count("revert") > 1)
+    assert "already being restored" in fail(shell, "backup restore shop_data -y")
+    succeed(shell, f"backup cancel {restore_id} --force")
+    shell.cluster.advance(3)
+    assert not is_running(shell, "shop_db")
+    nodes.failing = {}
+    succeed(shell, "backup restore shop_data -y")
+    assert is_running(shell, "shop_db")
+
+
+def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> None:
+    for name, stack, tasks in (("anna", "shop", 1), ("ben", "blog", 1)):
+        options = f"--role deployer --stacks {stack} --file {shell.directory / name}"
+        succeed(shell, f"user create {name} {options}")
+        succeed(shell, f"user limit {name} --tasks {tasks}")
+    shell.cluster.agents.script(None, Hold(), command="/bin/sh")
+    shell.cluster.act_as("anna")
+    restore_id = succeed(shell, "backup verify shop_data -d --check true")
+    wait_for(shell, RestorePhase.PREPARING)
+    (task,) = (row.spec.task for row in shell.cluster.all(Service) if row.one_off)
+    assert (task.networks, task.run.container.network_mode) == ((), "none")
+    assert [mount.source for mount in task.run.mounts] == [f"shop_verify-{restore_id}", ""]
+    assert "the limit is 1" in fail(shell, "backup verify shop_data --check true")
+    assert "starts with 'shop_'" in fail(shell, "backup restore shop_data --to blog_data")
+
+    shell.cluster.act_as("ben")
+    for line in ("verify shop_data", "restore shop_data --to blog_data", f"cancel {restore_id}"):
+        assert "limited to the stacks blog" in fail(shell, f"backup {line}")
+    assert "limited to the stacks blog" in fail(shell, "service recover shop_db")
+    assert shell.rows("backup restores") == []
+
+    shell.cluster.act_as("anna")
+    succeed(shell, f"backup cancel {restore_id}")
+    assert len(shell.cluster.all(Volume)) == 2
+    shell.cluster.wait_until(lambda: len(shell.cluster.all(Service)) == 3)
+
+
+def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "has no data that is lost" in fail(shell, "service recover shop_db")
+    old_node = kill_database_node(shell)
+    shell.skep("service why shop_db")
+    assert "skep service recover shop_db" in shell.out
+    assert "no matching backup of shop_logs" in fail(shell, "service recover shop_db --latest -y")
+    assert "no eligible" in fail(shell, f"service recover shop_db --empty -y --node {old_node}")
+    assert not get_volume(shell).lost
+
+    terminal = io.StringIO("3\ny\n")
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    assert "and all data in shop_logs" in succeed(shell, "service recover shop_db")
+
+    (restore,) = shell.cluster.all(Restore)
+    assert [part.backup_id for part in restore.parts] == ["dump", ""]
+    for volume in shell.cluster.all(Volume):
+        assert {place.node_id for place in volume.locations} == {restore.node_id}
+        assert [copy.node_id for copy in volume.old_copies] == [f"{old_node}-id"]
+
+
+def test_lost_volumes_wait_for_a_node_and_hold_dependents(shell: Shell) -> None:
+    cluster = shell.cluster
+    cluster.write(partial(add_backup, name="shop_logs", backup_id="logs"))
+    succeed(shell, "backup restore shop_data --to shop_unused")
+    old_node = kill_database_node(shell)
+    fail(shell, "service recover shop_db")
+    assert f"{old_node}: shop_data, shop_logs\n" in shell.out
+    succeed(shell, f"node rm --force {old_node}")
+    others = sorted({"w1", "w2", "w3"} - {old_node})
+    for name in others:
+        succeed(shell, f"node update {name} --availability pause")
+    cluster.write(lambda tx: restore_lost_volumes(tx, lambda: "restore"))
+    cluster.advance(5)
+    assert "no eligible node" in succeed(shell, "backup restores")
+    assert not is_running(shell, "shop_web")
+    succeed(shell, f"node update {others[1]} --availability active")
+    cluster.wait_until(lambda: is_running(shell, "shop_web"))
+    assert is_running(shell, "shop_db")
