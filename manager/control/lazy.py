@@ -30,6 +30,8 @@ LAZY_MUTATIONS: Mapping[str, str] = {
     "CancelVolumeMove": "skep.manager.moves.core.api",
     "RemoveOldCopy": "skep.manager.moves.core.api",
     "RemoveBackupDestination": "skep.manager.backups.core.destinations",
+    "ContinueRecovery": "skep.manager.recovery.core.api",
+    "ResumeCluster": "skep.manager.recovery.core.api",
     "RunBackup": "skep.manager.backups.api",
     "RestoreBackup": "skep.manager.restores.core.requests",
     "CancelRestore": "skep.manager.restores.core.requests",
@@ -49,6 +51,7 @@ LAZY_READS: Mapping[str, str] = {
     "PlanRecovery": "skep.manager.restores.reads",
     "ListBackups": "skep.manager.backups.api",
     "GetNotifications": "skep.manager.notifications.main",
+    "GetRecovery": "skep.manager.recovery.reads",
 }
 """Reads: `(context, request) -> response`, optionally async. They honor `allow_stale`."""
 

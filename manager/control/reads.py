@@ -36,6 +36,7 @@ from skep.manager.resources.core.quotas import UsageIndex
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.status import with_phase
 from skep.manager.resources.core.status_cache import StatusCache
+from skep.manager.services.pause import is_cluster_paused
 from skep.manager.stacks.core.docker_stacks import find_failure
 from skep.manager.stacks.core.partial_rollback import downgraded_services
 from skep.manager.store.core.tables import Tables
@@ -143,6 +144,7 @@ class Reads:
             version=self._version,
             release=self._release,
             managers=self._leader.managers,
+            is_paused=is_cluster_paused(self._tables),
         )
 
     def _get_node(self, request: control.GetRequest) -> Node:

@@ -64,6 +64,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             ADMINS,
             BATCH,
             "SetBackupPolicy GetBackupPolicy GetRecoveryKey "
+            "GetRecovery ContinueRecovery ResumeCluster "
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes ListVolumeMoves CancelVolumeMove RemoveOldCopy PlanDrain "
             "AcceptDuplicate DismissDuplicate "

@@ -78,7 +78,8 @@ class ImageReplicator(Reconciler):
                 named.remove(image)
         nodes: dict[NodeId, Node] = {node.id: node for node in tx.all(Node)}
         candidates = rank_nodes(name, all_images, nodes.values())
-        for image in named:
+        # An image without copies is waiting to be restored, and there is nothing to replicate yet.
+        for image in (image for image in named if image.copies):
             updated = place_replicas(image, candidates, nodes, tx.now_ns)
             if updated is not image:
                 tx.update(updated)

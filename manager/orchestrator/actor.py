@@ -15,6 +15,7 @@ from contextlib import nullcontext
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import WatchAction
+from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateState
@@ -96,6 +97,8 @@ class ServiceReconciler(Reconciler):
 class Orchestrator(ServiceReconciler):
     """Reconciler that keeps services in their desired state and starts due job runs."""
 
+    kinds = ServiceReconciler.kinds | {BackupSettings}
+
     def __init__(
         self,
         env: Env,
@@ -129,6 +132,8 @@ class Orchestrator(ServiceReconciler):
             and not (row.status.volumes and _has_new_volumes(old, row))
         ):
             return ()
+        if type(row) is BackupSettings:
+            return tuple(job.id for job in self.store.tables.all(Service) if job.spec.schedule)
         keys = super().keys_for(change)
         if type(row) is not Node or not _affects_placement(change):
             return keys

@@ -44,6 +44,7 @@ from skep.manager.nodeproxy.volumes import VolumeOperations
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
 from skep.manager.raft.storage.keystore import KeyStore
+from skep.manager.recovery.startup import recovery_child
 from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
@@ -127,6 +128,7 @@ class ManagerNode:
         self.components.optional_children.append(partial(restores_child, self._execs))
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
+        self.components.optional_children.append(partial(recovery_child, self._execs))
         self._sizes = sizes
         self.components.optional_children.append(partial(backups_child, self._execs))
         # These actors are created once, because they hold no state that a restart would fix.

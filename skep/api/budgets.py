@@ -156,6 +156,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "problem": TEXT,
     },
     "PushOutput": {
+        "data": Budget(length=MIB, reject_excess=True),
         "blobs": Budget(items=20_000, reject_excess=True),
         "layers": Budget(items=20_000, reject_excess=True),
         "image": WORD,

@@ -45,7 +45,7 @@ from skep.domain.messages import (
     session,
     tables,
 )
-from skep.domain.rows import moves, nodes, notifications, objects, pool, stacks, users
+from skep.domain.rows import moves, nodes, notifications, objects, pool, recovery, stacks, users
 from skep.domain.rows.restores import Restore
 
 
@@ -169,6 +169,9 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
             backup_policy.GetBackupSettingsRequest, backup_policy.RecoveryKeyView
         ),
         "GetUnlockKey": Method(autolock.GetUnlockKeyRequest, autolock.UnlockKeyView),
+        "GetRecovery": Method(recovery.GetRecoveryRequest, recovery.RecoveryView),
+        "ContinueRecovery": Method(recovery.ContinueRecoveryRequest, recovery.RecoveryView),
+        "ResumeCluster": Method(recovery.ResumeClusterRequest, recovery.RecoveryView),
         "UpdateCluster": Method(control.UpdateClusterRequest, objects.Cluster),
         "SetAutolock": Method(autolock.SetAutolockRequest, autolock.AutolockSet),
         "GetHistory": Method(history.GetHistoryRequest, history.GetHistoryResponse),

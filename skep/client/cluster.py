@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from skep.client.backup_policy import ClusterBackupPolicy
     from skep.client.backups import Backups
     from skep.client.destinations import BackupDestinations
+    from skep.client.recovery import Recovery
     from skep.client.restores import Restores
     from skep.explain.changes import Change
 
@@ -210,6 +211,13 @@ class Cluster:
         return await self._caller.call(
             "GetCluster", request, GetClusterResponse, deadline_s=deadline_s
         )
+
+    @cached_property
+    def recovery(self) -> Recovery:
+        """Operations on a cluster that was restored from a backup."""
+        from skep.client.recovery import Recovery
+
+        return Recovery(self._caller)
 
     async def update(self, *, processes: ProcessUse) -> ClusterRow:
         """Update the cluster's settings.

@@ -42,6 +42,7 @@ from skep.client import (
     moves,
     notifications,
     objects,
+    recovery,
     restores,
     runs,
     stacks,
@@ -468,6 +469,14 @@ class Autolock(Blocking[autolock.Autolock]):
     rotate = blocking(autolock.Autolock.rotate)
 
 
+class Recovery(Blocking[recovery.Recovery]):
+    """Operations on a cluster that was created with `skep init --restore`."""
+
+    status = blocking(recovery.Recovery.status)
+    retry = blocking(recovery.Recovery.retry)
+    resume = blocking(recovery.Recovery.resume)
+
+
 class Managers(Blocking[managers.Managers]):
     """Operations on managers, which replicate the cluster's database."""
 
@@ -537,6 +546,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.images = Images(inner.images, loop)
         self.history = History(inner.history, loop)
         self.users = Users(inner.users, loop)
+        self.recovery = Recovery(inner.recovery, loop)
         self.budgets = Budgets(inner.budgets, loop)
         self.backup_policy = ClusterBackupPolicy(inner.backup_policy, loop)
         self.autolock = Autolock(inner.autolock, loop)

@@ -40,8 +40,7 @@ from skep.identity.adapters.credentials import (
 from skep.machine.managerdisk import write_initial_database
 from skep.manager.adapters.authority import write_bootstrap_ca
 from skep.manager.identity.core.joining import node_id_of, raft_id_of
-from skep.manager.resources.core.losses import restore_database
-from skep.manager.store.core.command import Database
+from skep.manager.recovery.core.database import ClusterBackup, build_database
 from skep.nodesetup import host
 from skep.nodesetup.manager import remove_manager, write_manager
 from skep.runtime.env import RandomIds
@@ -60,7 +59,7 @@ class BootstrapConfig(NamedTuple):
     address_pools: tuple[str, ...] = ()
     subnet_prefix: int | None = None
     certificate_life_s: float | None = None
-    backup: Database | None = None
+    backup: ClusterBackup | None = None
     availability: Availability = Availability.ACTIVE
 
 
@@ -119,12 +118,16 @@ def init_cluster(paths: Layout, name: str, addresses: Addresses, config: Bootstr
 
 
 def _restore(
-    paths: Layout, settings: NodeSettings, block: int, backup: Database, availability: Availability
+    paths: Layout,
+    settings: NodeSettings,
+    block: int,
+    backup: ClusterBackup,
+    availability: Availability,
 ) -> None:
     """Restore a backup as the manager's database, adding this node so that services can start."""
     now_ns = time.time_ns()
-    database = restore_database(backup, ClusterId(settings.cluster_id), block, now_ns)
-    previous = next((node for node in backup.tables.all(Node) if node.name == settings.name), None)
+    database = build_database(backup, ClusterId(settings.cluster_id), block, now_ns)
+    previous = backup.database.tables.named(Node, settings.name)
     description = NodeDescription(hostname=settings.name, address=settings.addresses.advertised)
     database.tables.put(
         Node(

@@ -52,6 +52,8 @@ LEFT_OUT = {
     ("cli.md", "skep storage enable"): GLUSTER,
     ("cli-cluster.md", "skep upgrade *"): INSTALLS,
     ("cli-cluster.md", "skep machine add *"): MACHINES,
+    ("cli-cluster.md", "skep cluster continue-restore"): JOINS,
+    ("cli-cluster.md", "skep cluster resume"): JOINS,
     ("cli-cluster.md", "skep init"): JOINS,
     ("cli-cluster.md", "skep join *"): JOINS,
     ("cli-cluster.md", "skep join-token *"): JOINS,

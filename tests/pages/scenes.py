@@ -208,7 +208,7 @@ ONE_MACHINE = {
     "containers.md": Scene(inputs={"skep exec -it web sh": (KeyInput("#", "exit\n"),)}),
 }
 # Pages that require several machines and have a dedicated test.
-SEVERAL = ("tutorial.md",)
+SEVERAL = ("tutorial.md", "disaster-recovery.md")
 
 
 def get_page_path(page: str) -> Path:

@@ -1,12 +1,17 @@
-"""Runs the whole tutorial on three machines: Gitea with PostgreSQL, and certificates from Pebble
-instead of Let's Encrypt.
+"""Runs the tutorial and then the disaster recovery page on three machines: Gitea with PostgreSQL,
+certificates from Pebble instead of Let's Encrypt, and backups on SeaweedFS.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import json
+import re
 import subprocess
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,7 +21,16 @@ from tests.pages.player import Player, Scene
 from tests.pages.shell import KeyInput, Shell
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.pebble import IS_INSTALLED, SKIP_REASON, pebble
-from tests.support.testmachines import ADDRESSES, HOST_ADDRESS, PAGES_DIR, PROGRAM, clean, inside
+from tests.support.s3 import S3Server, s3_server
+from tests.support.testmachines import (
+    ADDRESSES,
+    HOST_ADDRESS,
+    PAGES_DIR,
+    PROGRAM,
+    clean,
+    inside,
+    replace_machines,
+)
 
 SERVERS = ("m1", "m2", "m3")
 NAME = "git.example.org"
@@ -24,12 +38,31 @@ USER = ("anna", "correct-horse-battery")
 # A machine may be slowed down by the other machines' containers.
 RESPONSE_TIMEOUT_S = 120.0
 LOST_S = 180.0
+BACKUP_S = 600.0
+# What a real cluster has in addition to the tutorial: a user, a node label and a built-in image.
+EXTRAS = r"""
+mkdir -p /root/pages/tools && cd /root/pages/tools
+echo here >built
+printf 'FROM busybox\nCOPY built /built\n' >Dockerfile
+echo 'services: {clock: {build: ., command: sleep 100000,
+  deploy: {placement: {constraints: [node.labels.tools==yes]}}}}' >compose.yaml
+skep node update --label-add tools=yes m3
+skep deploy tools
+skep user create anna --role deployer
+"""
 
 
-def scene(directory: str) -> Scene:
+def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
     """Return the tutorial's scene, given the CA's ACME directory URL."""
+    credentials = {
+        file: "".join(f"{name}={value}\n" for name, value in keys.environ.items())
+        for file, keys in (("manager.env", s3.manager), ("worker.env", s3.worker))
+    }
     return Scene(
+        files={"authority.pem": ca_certificate, **credentials},
         names={
+            "s3:https://s3.example.org/backups": s3.url(),
+            "apt-get install": "apt-get install -y --no-install-recommends",
             "server2 server3": "m2 m3",
             "192.0.2.10": ADDRESSES["m1"],
             "letsencrypt": f"{directory} --ca-file authority.pem",
@@ -40,7 +73,9 @@ def scene(directory: str) -> Scene:
                 skep deploy
             """
         },
-        inputs={"skep stack rollback git": (KeyInput("?", "y\n"),)},
+        inputs=dict.fromkeys(
+            ("skep stack rollback git", "skep service recover *"), (KeyInput("?", "y\n"),)
+        ),
         elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
     )
 
@@ -65,48 +100,80 @@ class Site:
         for server in servers:
             eventually(lambda: self.request(server, "/api/healthz"), RESPONSE_TIMEOUT_S, server)  # noqa: B023
 
-    def repositories(self) -> list[str]:
+    def repositories(self, server: str) -> list[str]:
         """Return the names of the public repositories."""
-        response = json.loads(self.request("m1", "/api/v1/repos/search") or "{}")
+        response = json.loads(self.request(server, "/api/v1/repos/search") or "{}")
         return [repository["full_name"] for repository in response.get("data", ())]
 
 
+class Reader:
+    """A user who follows the pages, with a terminal on each machine."""
+
+    def __init__(self, scene: Scene) -> None:
+        self.scene = scene
+
+    def play(self, steps: list[text.Step], server: str = "m1") -> None:
+        """Run steps, by default on `server`. All of them must succeed."""
+        with contextlib.ExitStack() as stack:
+
+            def open_shell(name: str) -> Shell:
+                shell = Shell((PROGRAM, "in", name), directory=PAGES_DIR)
+                return stack.enter_context(contextlib.closing(shell))
+
+            player = Player(self.scene, open_shell(server), lambda command: False, open_shell)
+            player.play(steps)
+            assert not player.problems, "\n".join(player.problems)
+
+
 @pytest.fixture
-def shells() -> Iterator[dict[str, Shell]]:
+def s3(machines: None, tmp_path: Path) -> Iterator[S3Server]:
     clean(*SERVERS)
-    by_machine = {name: Shell((PROGRAM, "in", name), directory=PAGES_DIR) for name in SERVERS}
-    yield by_machine
-    for shell in by_machine.values():
-        shell.close()
-    clean(*SERVERS)
+    with s3_server(tmp_path / "s3", HOST_ADDRESS, policies=True) as server:
+        yield server
+    for name in SERVERS:
+        journal = inside(name, "journalctl", "--unit=skep-*", check=False)
+        (tmp_path / f"{name}.log").write_text(journal)
+    replace_machines(*SERVERS)
 
 
 @pytest.mark.skipif(not IS_INSTALLED, reason=SKIP_REASON)
-@pytest.mark.usefixtures("machines")
-def test_tutorial(shells: dict[str, Shell], tmp_path: Path) -> None:
+@pytest.mark.timeout(2400)
+def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
+    tutorial = text.read(ROOT / "docs/tutorial.md")
+    recovery = text.read(ROOT / "docs/disaster-recovery.md")
     with pebble(tmp_path, ADDRESSES["m1"], host=HOST_ADDRESS) as authority:
         root = tmp_path / "root.pem"
         root.write_text(authority.root)
-        shells["m1"].write("authority.pem", authority.own_root.read_text())
         site = Site(root)
-        player = Player(
-            scene(authority.directory), shells["m1"], lambda command: False, shells.__getitem__
-        )
-        for part in parts(text.read(ROOT / "docs/tutorial.md")):
-            player.play(part)
-            assert not player.problems, "\n".join(player.problems)
-            if "skep deploy" in map(command_of, part):
-                site.wait_until_serving(*SERVERS)
-                sign_up(site)
-        assert site.repositories() == ["anna/notes"]
+        reader = Reader(scene(authority.directory, authority.own_root.read_text(), s3))
+        reader.play(take_through(tutorial, "skep deploy"))
+        site.wait_until_serving(*SERVERS)
+        sign_up(site)
+        reader.play(take_through(tutorial, "skep stack rollback"))
         lose_a_server(site)
+    # From here on there is no CA, so HTTPS works only if the certificate is restored.
+    inside("m1", "sh", "-ec", EXTRAS)
+    reader.play(tutorial)
+    key = inside("m1", "skep", "backup", "key").strip()
+    old_token = inside("m1", "skep", "join-token", "worker", "-q").strip()
+    create_repository(site, "scheduled")
+    wait_for_scheduled_backups()
+
+    lose_the_database(reader, take_through(recovery, "skep service recover"), site)
+
+    replace_machines(*SERVERS)
+    restore_cluster(reader, recovery, key, old_token)
+    site.wait_until_serving(*SERVERS)
+    check_data(site, "m1")
+    assert inside("m1", "skep", "exec", "tools_clock.1", "--", "cat", "/built").strip() == "here"
+    create_repository(site, "recovered")
+    inside("m1", "skep", "backup", "run", within_s=BACKUP_S)
 
 
-def parts(steps: list[text.Step]) -> Iterator[list[text.Step]]:
-    """Yield the steps up to and including the first deploy, then the remaining steps."""
-    at = 1 + [command_of(step) for step in steps].index("skep deploy")
-    yield steps[:at]
-    yield steps[at:]
+def take_through(steps: list[text.Step], prefix: str) -> list[text.Step]:
+    """Remove and return the steps up to and including the first command with a prefix."""
+    count = 1 + [command_of(step).startswith(prefix) for step in steps].index(True)
+    return [steps.pop(0) for _ in range(count)]
 
 
 def command_of(step: text.Step) -> str:
@@ -123,10 +190,20 @@ def sign_up(site: Site) -> None:
     inside(
         "m1", "skep", "exec", "-u", "git", task, *command, *words, "--must-change-password=false"
     )
-    login, body = f"{name}:{password}", json.dumps({"name": "notes"})
-    sent = ("-u", login, "-H", "Content-Type: application/json", "-d", body)
-    assert '"notes"' in site.request("m2", "/api/v1/user/repos", *sent)
-    assert site.repositories() == ["anna/notes"]
+    create_repository(site, "notes")
+
+
+def create_repository(site: Site, name: str) -> None:
+    """Create a repository, which has rows in the database and a commit in the files."""
+    body = json.dumps({"name": name, "auto_init": True, "readme": "Default"})
+    sent = ("-u", ":".join(USER), "-H", "Content-Type: application/json", "-d", body)
+    assert f'"{name}"' in site.request("m2", "/api/v1/user/repos", *sent)
+
+
+def check_data(site: Site, server: str) -> None:
+    """Check that both volumes have the data that only the scheduled backup has saved."""
+    assert site.repositories(server) == ["anna/notes", "anna/scheduled"]
+    assert "# scheduled" in site.request(server, "/api/v1/repos/anna/scheduled/raw/README.md")
 
 
 def lose_a_server(site: Site) -> None:
@@ -137,6 +214,74 @@ def lose_a_server(site: Site) -> None:
     subprocess.run((PROGRAM, "off", lost), check=True, timeout=LOST_S)
     try:
         site.wait_until_serving(*(name for name in SERVERS if name != lost))
-        assert site.repositories() == ["anna/notes"]
+        assert site.repositories(min(used)) == ["anna/notes"]
     finally:
         subprocess.run((PROGRAM, "on", lost), check=True, timeout=LOST_S)
+    eventually(lambda: "Down" not in inside("m1", "skep", "node", "ls"), LOST_S, lost)
+
+
+def wait_for_scheduled_backups() -> None:
+    """Move the daily schedule to the next minute, and wait for the backups that it starts."""
+
+    def list_backups() -> list[dict[str, str]]:
+        rows: list[dict[str, str]] = json.loads(
+            inside("m1", "skep", "backup", "ls", "--format=json")
+        )
+        return rows
+
+    def is_saved() -> bool:
+        rows = [row for row in list_backups() if row["id"] not in earlier]
+        names = [row["volume"] for row in sorted(rows, key=lambda row: row["taken"])]
+        return {"git_files", "git_database"} <= {*names} and not names[-1]
+
+    earlier = {row["id"] for row in list_backups()}
+    schedule = time.strftime("%M %H * * *", time.gmtime(time.time() + 80))
+    inside("m1", "skep", "backup", "policy", "set", "--schedule", schedule, "--destination=offsite")
+    eventually(is_saved, BACKUP_S, "the scheduled backups")
+
+
+def lose_the_database(reader: Reader, steps: list[text.Step], site: Site) -> None:
+    """Destroy the database's machine, and recover its services on the other machines."""
+    rows = json.loads(inside("m1", "skep", "ps", "--format", "json"))
+    nodes = {row["service"]: row["node"] for row in rows}
+    survivors = [name for name in SERVERS if name != nodes["git_db"]]
+    subprocess.run((PROGRAM, "off", nodes["git_db"]), check=True, timeout=LOST_S)
+    why = (survivors[0], "skep", "service", "why", "git_db")
+    eventually(lambda: "skep service recover" in inside(*why, check=False), LOST_S, "the advice")
+    reader.play(steps, survivors[0])
+    if nodes["git_web"] == nodes["git_db"]:
+        inside(survivors[0], "skep", "service", "recover", "git_web", "--latest", "-y")
+    site.wait_until_serving(*survivors)
+    check_data(site, survivors[0])
+
+
+def restore_cluster(reader: Reader, steps: list[text.Step], key: str, old_token: str) -> None:
+    """Restore the cluster on new machines, which have only the storage credentials and the key."""
+    names = dict(reader.scene.names)
+    reader.scene = dataclasses.replace(
+        reader.scene,
+        names=names,
+        files={"manager.env": reader.scene.files["manager.env"]},
+        inputs={"skep init *": (KeyInput("Recovery key", f"{key}\n"),)},
+    )
+    reader.play(take_through(steps, "apt-get install"))
+    # The other machines join while `skep init` is waiting, with the token that it has printed.
+    [init] = take_through(steps, "skep init")
+    assert isinstance(init, text.Command)
+    logged = dataclasses.replace(init, text=f"{init.text} >/root/init.log")
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(reader.play, [logged])
+
+        def read_output() -> str:
+            if running.done():
+                running.result()
+            return inside("m1", "cat", "/root/init.log", check=False)
+
+        [token] = eventually(lambda: re.findall(r"skep join (SKEP\S+)", read_output()), LOST_S)
+        assert not inside("m1", "docker", "ps", "-q")
+        inside("m2", "sh", "-c", f"! skep join {old_token} {ADDRESSES['m1']}")
+        names["SKEP-1-..."] = token
+        reader.play(take_through(steps, "skep join"))
+    assert "The cluster has been restored" in read_output()
+    assert "skep cluster resume" in read_output()
+    reader.play(steps)

@@ -77,6 +77,7 @@ SCENARIOS = {
     "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "readiness": "tests.sim.scenarios.readiness:readiness",
+    "recovery": "tests.sim.scenarios.recovery:recovery",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "budgets": "tests.sim.scenarios.budgets:budgets",
     "moves": "tests.sim.scenarios.moves:moves",

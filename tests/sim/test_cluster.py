@@ -177,6 +177,7 @@ STEPS = (
     "one-off-runs",
     "stolen-root",
     "taking-turns",
+    "recovery",
     "watched-releases",
     "unrecorded-volume",
 )

@@ -69,6 +69,14 @@ def clean(*names: str) -> None:
         inside(name, "sh", "-c", script)
 
 
+def replace_machines(*names: str) -> None:
+    """Destroy machines with their disks, and boot new machines with the same addresses."""
+    for name in names:
+        subprocess.run((PROGRAM, "replace", name), check=True, timeout=BOOT_S)
+        _configure_mirror(name)
+        inside(name, "install", "-D", "/root/skep.deb", f"{PAGES_DIR}/skep_0_amd64.deb")
+
+
 @contextlib.contextmanager
 def machines(package: Path) -> Iterator[None]:
     """Run the machines with the package installed. If they are already up, reuse them as is."""
@@ -99,14 +107,14 @@ def registries() -> Iterator[None]:
             for registry in (hub, private) if repository.startswith("shop/") else (hub,):
                 registry.put(repository, tag, image)
         for name in ADDRESSES:
-            _configure_mirror(name, hub)
+            _configure_mirror(name)
         yield
 
 
-def _configure_mirror(name: str, hub: Registry) -> None:
-    """Configure a machine's engine to pull images through `hub`."""
+def _configure_mirror(name: str) -> None:
+    """Configure a machine's engine to pull images through the Docker Hub mirror."""
     config = {
-        "registry-mirrors": [f"http://{hub.server}"],
+        "registry-mirrors": [f"http://{HOST_ADDRESS}:{PORT}"],
         "insecure-registries": [f"{HOST_ADDRESS}:{PRIVATE_PORT}"],
         "live-restore": True,
     }

@@ -269,6 +269,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "SetAutolock": _cluster,
         "SetBackupPolicy": _cluster,
         "UpdateCluster": _cluster,
+        "ContinueRecovery": _cluster,
+        "ResumeCluster": _cluster,
         "EnableStorage": _cluster,
     },
     "skep.v1.People": {

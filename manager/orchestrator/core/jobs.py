@@ -61,7 +61,10 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
         tasks.setdefault(task.run, []).append(task)
     service = end_overdue_runs(snapshot.service, tasks, snapshot.now_ns, plan)
     service = replace_outdated_runs(service, tasks, snapshot.now_ns)
-    service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
+    if not snapshot.is_cluster_paused:
+        service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
+    elif service.job is not None:
+        service = replace(service, job=replace(service.job, next_ns=None))
     service = start_waiting_run(snapshot, service, tasks)
     job = service.job or JobStatus()
     if job.next_ns is not None:

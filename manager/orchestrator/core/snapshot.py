@@ -27,6 +27,7 @@ from skep.manager.scheduler.core.filters import (
 )
 from skep.manager.scheduler.core.requirements import CapacityChecker, RequirementsReader, is_pinned
 from skep.manager.services.budgets import find_budget, find_peers
+from skep.manager.services.pause import is_cluster_paused
 from skep.manager.services.revisions import spec_of
 from skep.manager.services.stopped import find_blocker
 from skep.manager.services.writers import previous_writers
@@ -78,6 +79,8 @@ class Snapshot:
     """
     is_pinned: Callable[[Task], bool] = lambda _: False
     """Returns whether a task has data that exists only on its node."""
+    is_cluster_paused: bool = False
+    """Whether a cluster restore has paused all schedules."""
     queue_blocker: Callable[[], str] = str
     """Returns the name of the service that a queued stop, start or restart waits for, or ""."""
     hold_blocker: Callable[[ServiceHold], str] = lambda _: ""
@@ -430,6 +433,7 @@ def read_snapshot(
         previous_writers=functools.cache(lambda: previous_writers(view, service)),
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
+        is_cluster_paused=is_cluster_paused(view),
         queue_blocker=lambda: find_blocker(view, service),
         hold_blocker=lambda hold: find_blocker(view, service, hold),
         budget=functools.cache(lambda: find_budget(view, service)),

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from skep.domain.base import ClusterId, replace
 from skep.domain.rows.authority import Authority, Certificate, Revocation
+from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.images import Image
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import (
     LAST_TASK_USER,
     TASK_UIDS,
@@ -19,18 +21,19 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.tables import KINDS, View
 
-# These rows belong to the old cluster's machines, clients, and users. Services get new tasks, and
-# the new cluster has its own CA and users.
+# These rows belong to the old cluster's machines and clients. Services get new tasks, and
+# the new cluster has its own CA.
 _NOT_RESTORED = (
     Restore,
-    *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, User),
     *(StoragePool, Image, VolumeMove),
+    *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, Recovery),
 )
 
 # More UIDs than a cluster assigns to stacks between a backup and its restore.
@@ -51,6 +54,9 @@ def build_restored_database(
             for row in old.tables.all(kind):
                 new.tables.put(_restore_row(row, cluster_id, block))
     new.tables.put(_last_user(new.tables))
+    settings = old.tables.get(BackupSettings, SETTINGS_ID)
+    if settings is not None or old.tables.count(NotificationChannel):
+        new.tables.put(replace(settings or BackupSettings(id=SETTINGS_ID), is_paused=True))
     # Managers authenticate callers even before a leader is elected.
     new.tables.put(
         User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_at_ns=now_ns, updated_at_ns=now_ns)
@@ -72,6 +78,8 @@ def _last_user(view: View) -> TaskUser:
 
 def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
     match row:
+        case User():
+            return replace(row, serials=(), expires_at_ns=0)
         case Cluster():
             return replace(row, id=cluster_id, block=block)
         case Service():

@@ -33,6 +33,7 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User
@@ -68,6 +69,7 @@ TABLES: Mapping[str, type[Object]] = {
     "backup_series": BackupSeries,
     "backup": Backup,
     "restore": Restore,
+    "recovery": Recovery,
     "volume_move": VolumeMove,
     "notification_channel": NotificationChannel,
     "incident": Incident,

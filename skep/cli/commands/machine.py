@@ -9,7 +9,7 @@ import sys
 
 from skep import client
 from skep.cli.cluster import session
-from skep.cli.commands import backup, restore, user
+from skep.cli.commands import recovery, restore, user
 from skep.cli.commands.autolock import format_unlock_key
 from skep.cli.commands.manual_steps import print_settings, print_start_commands
 from skep.cli.commands.volume import SHARED_TRUST
@@ -36,7 +36,7 @@ from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, DEFAULT_SUBNET_PREFI
 from skep.errors import CallError, Code, Rejected
 from skep.machine import membership
 from skep.machine.pools import find_overlaps, free_pools, used_networks
-from skep.manager.store.core.command import Database
+from skep.manager.recovery.core.database import ClusterBackup
 from skep.nodesetup import host
 from skep.nodesetup.manager import become_manager
 
@@ -106,6 +106,7 @@ def init(options: InitOptions) -> None:
             await cluster.volumes.enable_shared()
         if options.autolock:
             print(f"\n{format_unlock_key(await cluster.autolock.enable())}")
+        await recovery.follow_if_restored(cluster, restored)
 
     _run_as_manager(machine, script)
 
@@ -125,9 +126,10 @@ def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
     return pools
 
 
-def _load_backup(options: InitOptions) -> Database | None:
+def _load_backup(options: InitOptions) -> ClusterBackup | None:
     """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
+        recovery.reject_destination_flags(options, options.nodes)
         return None
     if options.default_addr_pool or options.default_addr_pool_mask_length:
         raise Failure(
@@ -142,7 +144,7 @@ def _load_backup(options: InitOptions) -> Database | None:
             "restore, run 'skep init' without --restore",
             Exit.REFUSED,
         )
-    return backup.load(options.restore, options.passphrase_file)[1]
+    return recovery.load(options.restore, options, options.nodes)
 
 
 def _check_not_member(machine: Layout, command: str) -> None:

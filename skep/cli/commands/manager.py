@@ -28,6 +28,7 @@ from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import NodeId
 from skep.domain.rows.objects import ProcessUse
+from skep.explain.recovery import PAUSED_NOTICE
 from skep.localcluster import cluster as local
 
 
@@ -154,6 +155,8 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
         for view in snapshot.managers:
             if view.metrics and view.metrics.disk_problem:
                 output.note(f"skep: warning: {view.metrics.disk_problem}")
+        if (await cluster.info(allow_stale=True)).is_paused:
+            output.note(PAUSED_NOTICE)
     if is_table and (warning := core.even_warning(managers.voters(snapshot.managers))):
         output.note(warning)
 

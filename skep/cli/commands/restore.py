@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from skep.cli.cluster import service_wait
-from skep.cli.commands import backup, up
+from skep.cli.commands import recovery, up
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterRestoreOptions
 from skep.client import Cluster
@@ -22,24 +22,24 @@ from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
 from skep.machine.managerdisk import write_initial_database
-from skep.manager.resources.core.losses import restore_database
-from skep.manager.store.core.command import Database
+from skep.manager.recovery.core.database import ClusterBackup, build_database
+from skep.manager.services.pause import is_cluster_paused
 
 
 def restore(options: ClusterRestoreOptions) -> None:
     """Restore a backup to a local cluster, or to the first manager of a multi-machine cluster."""
-    head, database = backup.load(options.file, options.passphrase_file)
+    backup = recovery.load(options.file, options)
     if options.config is not None:
-        _restore_first_manager(options.config, head.cluster_id, database)
+        _restore_first_manager(options.config, backup)
     else:
-        _restore_local(options, database)
+        _restore_local(options, backup)
 
 
 # ----------------------------------------------------------------------------- local cluster
 
 
-def _restore_local(options: ClusterRestoreOptions, database: Database) -> None:
-    home = Home(options.cluster)
+def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> None:
+    home, database = Home(options.cluster), backup.database
     if home.load() is not None:
         raise Failure(
             f"cluster '{home.name}' already exists, and restoring a backup creates a new cluster; "
@@ -51,19 +51,22 @@ def _restore_local(options: ClusterRestoreOptions, database: Database) -> None:
 
     def write_databases(plan: core.LocalCluster) -> None:
         try:
+            # All managers must start with the same rows.
+            sized = backup._replace(node_count=len(plan.workers()))
+            restored = build_database(sized, ClusterId(plan.cluster_id), plan.block, time.time_ns())
             for process in core.processes(plan):
                 if process.kind is core.Kind.MANAGER:
                     data_dir = home.config(plan, process)["data_dir"]
-                    cluster_id = ClusterId(plan.cluster_id)
-                    write_initial_database(
-                        Path(data_dir),
-                        restore_database(database, cluster_id, plan.block, time.time_ns()),
-                    )
+                    write_initial_database(Path(data_dir), restored)
         except BaseException:
             home.remove()
             raise
 
     async def finish_restore(cluster: Cluster, left_s: float) -> None:
+        if backup.destination is not None:
+            await recovery.follow(cluster, detach=options.detach)
+            return
+        recovery.print_notices(is_paused=(await cluster.info()).is_paused)
         await _restore_node_settings(cluster, database.tables.all(Node))
         lost = [view for view in await cluster.volumes.list() if view.volume.lost]
         _print_lost(view.volume for view in lost)
@@ -98,7 +101,7 @@ def _has_settings(node: Node) -> bool:
 # ----------------------------------------------------------------------- multi-machine cluster
 
 
-def _restore_first_manager(path: str, old_id: ClusterId, database: Database) -> None:
+def _restore_first_manager(path: str, backup: ClusterBackup) -> None:
     from skep.manager.main import ConfigFile
 
     try:
@@ -112,7 +115,7 @@ def _restore_first_manager(path: str, old_id: ClusterId, database: Database) -> 
             "and add the other managers once it is running: skep join-token manager",
             Exit.REFUSED,
         )
-    if config.cluster_id == old_id:
+    if backup.database.tables.get(objects.Cluster, config.cluster_id) is not None:
         # Managers and workers of the old cluster would mistake the new cluster for their own.
         raise Failure(
             f"{path}: 'cluster_id' matches the old cluster, but restoring a backup creates a new "
@@ -122,7 +125,7 @@ def _restore_first_manager(path: str, old_id: ClusterId, database: Database) -> 
         )
     cluster_id = ClusterId(config.cluster_id)
     write_initial_database(
-        Path(config.data_dir), restore_database(database, cluster_id, config.block, time.time_ns())
+        Path(config.data_dir), build_database(backup, cluster_id, config.block, time.time_ns())
     )
     print(f"Restored the backup to {config.data_dir}. Next steps:")
     start_command = f"{sys.executable} -P -m skep.manager.main --config {shlex.quote(path)}"
@@ -130,7 +133,7 @@ def _restore_first_manager(path: str, old_id: ClusterId, database: Database) -> 
         f"  start this manager (systemctl start skep-manager, or: {start_command}), and the workers"
     )
     print("  add the other managers: skep join-token manager")
-    print_manual_steps(database)
+    print_manual_steps(backup)
 
 
 def _print_lost(volumes: Iterable[Volume]) -> None:
@@ -152,12 +155,16 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         print(f"    {command} --empty")
 
 
-def print_manual_steps(database: Database) -> None:
+def print_manual_steps(backup: ClusterBackup) -> None:
     """Print the commands for restoring volume data and node settings manually."""
-    restored = restore_database(database, ClusterId(""), 0, time.time_ns())
+    if backup.destination is not None:
+        print(f"  to follow the restore once the cluster is running: {recovery.CONTINUE}")
+        return
+    restored = build_database(backup, ClusterId(""), 0, time.time_ns())
     _print_lost(restored.tables.all(Volume))
-    for node in database.tables.all(Node):
+    for node in backup.database.tables.all(Node):
         if _has_settings(node):
             labels = "".join(f" --label-add {shlex.quote(f'{k}={v}')}" for k, v in node.labels)
             state = f" --availability {node.availability.value}"
             print(f"  restore node settings: skep node update{state}{labels} {node.name}")
+    recovery.print_notices(is_paused=is_cluster_paused(restored.tables))

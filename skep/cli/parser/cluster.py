@@ -22,6 +22,7 @@ from skep.cli.parser.options import (
     target,
     waiting,
 )
+from skep.cli.parser.recovery import RecoveryOptions, add_recovery_commands, recovery_flags
 
 
 class LocalStartOptions(LocalClusterOptions, TimedWaitOptions):
@@ -238,11 +239,10 @@ class ClusterVerifyOptions(Options):
     passphrase_file: str | None
 
 
-class ClusterRestoreOptions(LocalStartOptions):
+class ClusterRestoreOptions(LocalStartOptions, RecoveryOptions):
     """Options for `skep cluster restore`."""
 
     file: str
-    passphrase_file: str | None
     config: str | None
 
 
@@ -265,8 +265,9 @@ def _add_backups(cluster: Subparsers) -> None:
     verify = command(cluster, "verify", "backup.verify", ClusterVerifyOptions, "verify a backup")
     text = "create a new cluster from a backup"
     restore = command(cluster, "restore", "restore.restore", ClusterRestoreOptions, text, waiting)
+    verify.argument("file", "FILE")
+    restore.argument("file", "FILE", "backup file, or the URL of a backup destination")
     for parser in (verify, restore):
-        parser.argument("file", "FILE")
         text = "read the backup's passphrase from a file, or '-' for stdin (default: prompt)"
         parser.value("--passphrase-file", "FILE", text)
     text = (
@@ -275,7 +276,9 @@ def _add_backups(cluster: Subparsers) -> None:
     )
     restore.value("--config", "manager.json", text)
     add_local_cluster_flags(restore)
+    recovery_flags(restore)
     restore.set_defaults(watch=False)
+    add_recovery_commands(cluster)
 
 
 class ManagerAddOptions(ClusterOptions, TimedWaitOptions):

@@ -28,6 +28,7 @@ from skep.cli.parser.options import (
     task_filter,
     waiting,
 )
+from skep.cli.parser.recovery import RecoveryOptions, node_count_flag, recovery_flags
 
 
 class NodeSetupOptions(ClusterOptions):
@@ -40,7 +41,7 @@ class NodeSetupOptions(ClusterOptions):
     availability: str
 
 
-class InitOptions(NodeSetupOptions):
+class InitOptions(NodeSetupOptions, RecoveryOptions):
     """Options for `skep init`."""
 
     default_addr_pool: list[str]
@@ -49,7 +50,7 @@ class InitOptions(NodeSetupOptions):
     storage: bool
     autolock: bool
     restore: str | None
-    passphrase_file: str | None
+    nodes: int | None
 
 
 def init(init: Parser) -> None:
@@ -70,14 +71,12 @@ def init(init: Parser) -> None:
         "--storage", "enable shared volumes, stored on this machine and on machines that join"
     )
     init.switch("--autolock", "require an unlock key when managers restart, and print the key")
-    init.value(
-        "--restore", "FILE", "initialize the cluster from a backup created by 'skep cluster backup'"
-    )
-    init.value(
-        "--passphrase-file",
-        "FILE",
-        "read the backup's passphrase from a file, or '-' for stdin (default: prompt)",
-    )
+    text = "restore a cluster and its data from a backup destination, or its database from a file"
+    init.value("--restore", "URL|FILE", text)
+    text = "read the backup file's passphrase from a file, or '-' for stdin (default: prompt)"
+    init.value("--passphrase-file", "FILE", text)
+    recovery_flags(init)
+    node_count_flag(init)
 
 
 class JoinOptions(NodeSetupOptions):

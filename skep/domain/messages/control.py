@@ -64,6 +64,8 @@ class GetClusterResponse(Struct, frozen=True, kw_only=True):
     release: str = ""
     managers: tuple[str, ...] = ()
     """Control addresses of all managers."""
+    is_paused: bool = False
+    """Whether schedules and notifications are paused because the cluster was restored."""
 
 
 class ListNodesRequest(Struct, frozen=True, kw_only=True):

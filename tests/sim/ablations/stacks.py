@@ -7,6 +7,7 @@ import pytest
 from skep.domain.crashes import CrashFinder
 from skep.manager.authorization.core.previews import admission
 from skep.manager.orchestrator.core import downgrades
+from skep.manager.recovery.core import progress
 from skep.manager.stacks.core import dependencies, partial_rollback, stack_rollback, stack_updates
 from tests.sim.ablations.ablation import Ablation
 
@@ -46,7 +47,15 @@ def _blaming_dependents(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(CrashFinder, "find_dependencies", lambda *_: ())
 
 
+def _releasing_all(patch: pytest.MonkeyPatch) -> None:
+    """After a cluster restore, start services even if their dependencies have no data."""
+    patch.setattr(progress, "find_waiting_services", lambda *_: set())
+
+
 STACKS = {
+    "a restored service waits for the data of its dependencies": Ablation(
+        _releasing_all, "recovery", range(1), ("data was missing",)
+    ),
     "a release is watched after its rollout": Ablation(
         _unwatched, "watched-releases", range(2), ("the crashing release is rolled back",)
     ),

@@ -12,7 +12,7 @@ from skep.domain.storage import is_engine_generated
 from skep.manager.control.core import stacks
 from skep.manager.orchestrator import actor as orchestrator
 from skep.manager.raft.offline import bootstrap
-from skep.manager.resources.core.losses import restore_database
+from skep.manager.recovery.core.database import ClusterBackup, build_database
 from skep.manager.scheduler.core import storage as placement
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.snapshot import Loader, snapshot_chunks
@@ -74,7 +74,7 @@ def back_up(cluster: SimCluster) -> Database:
     return loader.finish(leader.store.version)
 
 
-async def restore(cluster: SimCluster, backup: Database, survivor: Worker) -> None:
+async def restore(cluster: SimCluster, backup: ClusterBackup, survivor: Worker) -> None:
     """Start a new cluster from a backup, with empty state on all machines except `survivor`.
 
     `survivor` is a machine of the old cluster that keeps running its tasks. It must be isolated.
@@ -96,7 +96,7 @@ async def restore(cluster: SimCluster, backup: Database, survivor: Worker) -> No
     cluster.managers.clear()
     cluster.workers.remove(survivor)
     cluster.outsiders.append(survivor)
-    database = restore_database(backup, CLUSTER, BLOCK, backup.wall_ns)
+    database = build_database(backup, CLUSTER, BLOCK, backup.database.wall_ns)
     for process in managers:
         main, process.main = process.main, None
         env = process.boot()

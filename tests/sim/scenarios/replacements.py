@@ -17,6 +17,7 @@ from skep.client.errors import FailedPrecondition
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.service import FailureAction, Placement, ServiceSpec
+from skep.manager.recovery.core.database import ClusterBackup
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import errors_are_problems
 from tests.sim.cluster.database_stacks import (
@@ -150,7 +151,7 @@ async def _restore_cluster(databases: Databases) -> None:
     """Restore from backup without the home node, which keeps running its tasks."""
     await databases.create()
     cluster = databases.cluster
-    backup = lifecycle.back_up(cluster)
+    backup = ClusterBackup(lifecycle.back_up(cluster))
     cluster.isolate(databases.home.name)
     await lifecycle.restore(cluster, backup, survivor=databases.home)
     await asyncio.sleep(IMMEDIATE_S)

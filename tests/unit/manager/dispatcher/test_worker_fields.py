@@ -134,6 +134,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         "written_bytes received_bytes sent_bytes throttled_ns"
     },
     "PushOutput": {
+        VALIDATED: "data",
         MATCHED: "number",
         DERIVED: "image node",
         RELAYED: "problem is_full",

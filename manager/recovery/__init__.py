@@ -1,0 +1,1 @@
+"""Rebuilds a lost cluster from the backups at a destination."""

@@ -1,0 +1,1 @@
+"""The rules of a cluster recovery, without I/O."""

@@ -1,0 +1,195 @@
+"""Reads the backup for a new cluster, follows its recovery, and implements `cluster resume`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from datetime import datetime
+
+from skep import client
+from skep.cli.cluster import service_wait, session
+from skep.cli.commands import backup
+from skep.cli.commands.logs import parse_since
+from skep.cli.errors import Exit, Failure
+from skep.cli.parser.recovery import ContinueRestoreOptions, RecoveryOptions, ResumeOptions
+from skep.cli.terminal import output, passphrase
+from skep.client import Cluster
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.backups import Repository
+from skep.domain.rows.backups import CLUSTER_REPOSITORY, Backup, BackupSeries
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.problems import Phase
+from skep.explain.recovery import PAUSED_NOTICE
+from skep.explain.text import printable
+from skep.manager.recovery.core.database import (
+    ClusterBackup,
+    list_active_nodes,
+    resolve_destination,
+)
+from skep.manager.store.core.command import Database
+
+POLL_INTERVAL_S = 0.5
+# New machines must pull every image.
+START_TIMEOUT_S = 1800.0
+CONTINUE = "skep cluster continue-restore"
+
+
+def is_destination(source: str) -> bool:
+    """Return whether a backup is given as a URL rather than as a file."""
+    return re.match("s3:|sftp:|https?://", source) is not None
+
+
+def load(source: str, options: RecoveryOptions, nodes: int | None = None) -> ClusterBackup:
+    """Read and validate a backup without writing anything. Raises Failure or OperationError."""
+    if not is_destination(source):
+        reject_destination_flags(options, nodes)
+        return ClusterBackup(backup.load(source, options.passphrase_file)[1])
+    from skep.cli.spec.destinations import read_credentials, read_endpoint
+    from skep.machine.recovery import check_worker_access, fetch_database
+
+    if options.passphrase_file is not None:
+        raise Failure("--passphrase-file applies to files; use --recovery-key-file", Exit.USAGE)
+    _check_node_count(nodes)
+    at_ns = parse_since(options.at, time.time_ns(), "--at")
+    endpoint, credentials = read_endpoint(source, options)
+    key = passphrase.read_existing(
+        options.recovery_key_file, question="Recovery key: ", option="--recovery-key-file"
+    ).strip()
+    repository = Repository(
+        path=CLUSTER_REPOSITORY, password=key, endpoint=endpoint, credentials=credentials
+    )
+    output.note("reading the cluster's backup")
+    path, database = asyncio.run(fetch_database(repository, at_ns, output.warn))
+    destination = resolve_destination(database.tables, repository, None)
+    if options.worker_credentials is not None:
+        worker = read_credentials(options.worker_credentials, destination.worker_credentials.user)
+        destination = resolve_destination(database.tables, repository, worker)
+    asyncio.run(check_worker_access(database, destination, key))
+    _print_contents(database)
+    count = nodes or len(list_active_nodes(database.tables)) or 1
+    return ClusterBackup(database, destination, path, count)
+
+
+def reject_destination_flags(options: RecoveryOptions, nodes: int | None) -> None:
+    """Raise Failure if a flag is set that applies only to a restore from a destination."""
+    values = {
+        "--recovery-key-file": options.recovery_key_file,
+        "--at": options.at,
+        "--credentials": options.credentials,
+        "--worker-credentials": options.worker_credentials,
+        "--region": options.region,
+        "--ca-file": options.ca_file,
+        "--host-key": options.host_key,
+        "--nodes": nodes,
+    }
+    for flag, value in values.items():
+        if value not in (None, ""):
+            raise Failure(f"{flag} applies only when restoring from a URL", Exit.USAGE)
+
+
+def _check_node_count(nodes: int | None) -> None:
+    if nodes == 0:
+        raise Failure("--nodes must be at least 1", Exit.USAGE)
+
+
+def _print_contents(database: Database) -> None:
+    view = database.tables
+    print(f"Restoring the cluster as of {_format_time(database.wall_ns)}.")
+    print(f"  nodes: {', '.join(sorted(node.name for node in list_active_nodes(view)))}")
+    backups = sorted(view.all(Backup), key=lambda row: row.taken_at_ns)
+    latest = {r.series_id: r for r in backups if not (r.repository.node_id or r.is_damaged)}
+    for series in sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot)):
+        if (row := latest.get(series.id)) and view.get(Volume, series.volume_id):
+            note = ", possibly inconsistent" if row.is_possibly_inconsistent else ""
+            print(f"  volume {series.volume}: backup of {_format_time(row.taken_at_ns)}{note}")
+
+
+def _format_time(time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns / SECOND_NS).astimezone():%Y-%m-%d %H:%M:%S %z}"
+
+
+async def follow_if_restored(cluster: Cluster, restored: ClusterBackup | None) -> None:
+    """Follow a recovery that this `skep init`, or an interrupted one, has started."""
+    if restored is not None and restored.destination is not None:
+        await follow(cluster)
+    elif (await cluster.info()).is_paused:
+        status = await cluster.recovery.status()
+        if status.pending or status.problems:
+            await follow(cluster)
+
+
+async def follow(cluster: Cluster, *, detach: bool = False) -> None:
+    """Wait until the data is back and the services are running.
+
+    Raises:
+        Failure: Data is missing, a service does not start, or the cluster is unreachable.
+    """
+    print(
+        f"\nThe restore runs in the cluster. To follow it again later, run: {CONTINUE}", flush=True
+    )
+    status = await cluster.recovery.status()
+    try:
+        shown: tuple[str, ...] = ()
+        while status.pending and not detach:
+            for step in status.pending:
+                if step not in shown:
+                    output.note(printable(step))
+            shown = status.pending
+            await asyncio.sleep(POLL_INTERVAL_S)
+            status = await cluster.recovery.status()
+        for problem in status.problems:
+            output.warn(printable(problem))
+        if not detach:
+            if status.problems:
+                raise Failure(f"the restore is incomplete; to retry, run: {CONTINUE}", Exit.ERROR)
+            await _wait_for_services(cluster)
+            print("The cluster has been restored.")
+    except client.Unavailable as error:
+        raise Failure(
+            f"{error}; to follow the restore, run: {CONTINUE}", Exit.UNREACHABLE
+        ) from None
+    finally:
+        print_notices(is_paused=status.is_paused)
+
+
+async def _wait_for_services(cluster: Cluster) -> None:
+    revisions = {}
+    for view in await cluster.services.list():
+        service = view.service
+        if not service.spec.mode.is_job:
+            if not service.is_removing:
+                revisions[service.id] = service.revision
+        elif view.phase is Phase.GAVE_UP and service.latest_run is not None:
+            output.warn(
+                f"job {service.name} is not run again: {printable(service.latest_run.message)}"
+            )
+    if revisions:
+        await service_wait.converge(cluster, revisions, service_wait.WaitLimits(START_TIMEOUT_S))
+
+
+def print_notices(*, is_paused: bool) -> None:
+    """Print what an admin must do after any restore."""
+    print(
+        "\nThe old cluster's certificates and join tokens no longer work. Issue a new certificate "
+        "for each user in 'skep user ls' with: skep user rotate NAME"
+    )
+    if is_paused:
+        print(PAUSED_NOTICE)
+
+
+@session.on_cluster
+async def retry(cluster: Cluster, options: ContinueRestoreOptions) -> None:
+    """Retry the failed steps of a recovery, and follow it."""
+    _check_node_count(options.nodes)
+    await cluster.recovery.retry(nodes=options.nodes or 0)
+    await follow(cluster)
+
+
+@session.on_cluster
+async def resume(cluster: Cluster, options: ResumeOptions) -> None:
+    """End the pause that follows a restore."""
+    status = await cluster.recovery.resume()
+    print("Backup schedules, retention, scheduled jobs and notifications are active.")
+    for problem in status.problems:
+        output.warn(printable(problem))
