@@ -97,6 +97,9 @@ SUITES: Mapping[str, Suite] = {
         groups=("deploy", "clusters", "machines", "shared", "engine", "containers", "relay"),
     ),
     "benchmarks": Suite("one short trial of every benchmark", groups=("benches",)),
+    "backups-smoke": Suite(
+        "one backup, restore and volume move", groups=("backup",), needs_root=True
+    ),
     "recipes-smoke": Suite(
         "the etcd scenarios of the recipes suite", groups=("etcd",), needs_root=True
     ),
@@ -262,7 +265,16 @@ SUITES: Mapping[str, Suite] = {
 }
 
 ALIASES: Mapping[str, tuple[str, ...]] = {
-    "ci": ("fast", "integration", "sim", "e2e", "benchmarks", "recipes-smoke", "cluster-smoke"),
+    "ci": (
+        "fast",
+        "integration",
+        "sim",
+        "e2e",
+        "benchmarks",
+        "backups-smoke",
+        "recipes-smoke",
+        "cluster-smoke",
+    ),
     "all": tuple(name for name in SUITES if not name.endswith("-smoke")),
 }
 """Names for several suites. They skip the suites that this machine cannot run."""

@@ -1,0 +1,49 @@
+"""One pass through a backup policy, a restore and a move. CI runs only this test of the suite."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.moves import StatefulService
+
+WITHIN_S = 300.0
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not all(map(shutil.which, ("restic", "rsync"))),
+    reason="requires root, restic and rsync",
+)
+def test_data_is_backed_up_restored_and_moved(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "db")
+    file = db.directory(db.source) / "orders"
+    file.write_text("saved")
+
+    # The schedule must not be due again during the restore or the move, which need the volume.
+    is_waiting = bool(os.environ.get("SKEP_TEST_BACKUPS"))
+    due = datetime.now(UTC) + timedelta(seconds=80 if is_waiting else 43_200)
+    cluster.skep("backup", "policy", "set", f"--schedule={due.minute} {due.hour} * * *")
+    if not is_waiting:
+        # CI cannot spare a minute. The same actor serves a request and a due schedule.
+        cluster.sdk.backups.start(db.volume)
+
+    def is_backed_up() -> bool:
+        status = cluster.sdk.backups.list(db.volume)
+        return bool(status.backups) and cluster.sdk.volumes.get(db.volume).volume.lock is None
+
+    eventually(is_backed_up, WITHIN_S, "the volume's backup")
+    file.write_text("corrupt")
+    cluster.skep("backup", "restore", db.volume, "-y", within_s=WITHIN_S)
+    assert file.read_text() == "saved"
+
+    cluster.skep("volume", "move", db.volume, db.target, within_s=WITHIN_S)
+    assert db.node() == db.target
+    assert (db.directory(db.target) / "orders").read_text() == "saved"
+    eventually(
+        lambda: cluster.sdk.backups.list("cluster").backups, WITHIN_S, "the cluster's backup"
+    )
