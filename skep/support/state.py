@@ -29,6 +29,7 @@ _READS: dict[str, tuple[str, dict[str, Any]]] = {
     "backup-policy": ("Control/GetBackupPolicy", {}),
     "backup-destinations": ("Control/ListBackupDestinations", {}),
     "notifications": ("Control/GetNotifications", {}),
+    "restores": ("Control/ListRestores", {}),
     "storage": ("Control/GetStorage", {}),
     "images": ("Control/ListImages", {}),
     "configs": ("Control/ListConfigs", {}),
