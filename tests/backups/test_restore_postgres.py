@@ -1,4 +1,4 @@
-"""Restores dumps of a real PostgreSQL server that runs in a container, as a deployer."""
+"""Restores dumps and files of a real PostgreSQL server that runs in a container, as a deployer."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
 
     assert "passed the check" in project.skep("backup", "verify", volume)
     check = ("--check", "echo interfaces: $(ls /sys/class/net); pg_isready -h db")
-    output = project.skep("backup", "verify", volume, *check, codes=(1,))
+    output = project.skep("backup", "verify", volume, *check, codes=(5,))
     assert "no response" in output
     assert "eth" not in output.partition("interfaces:")[2].splitlines()[0]
     assert query("select count(*) from orders") == "0"
@@ -72,4 +72,14 @@ def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
     why = ("service", "why", "shop_db")
     eventually(lambda: "skep service recover" in project.run(*why).stdout, WITHIN_S)
     project.skep("service", "recover", "shop_db", "--latest", "-y")
+    assert query("select count(*) from orders") == "50000"
+
+    files = {**DATABASE, "x-backup": {"stop": True}}
+    project.write({"compose.yml": json.dumps({"services": {"db": files}})})
+    project.skep("deploy")
+    project.skep("backup", "run", "shop")
+    project.skep("backup", "verify", volume, "--check", "pg_controldata | grep 'shut down'")
+    project.skep("service", "wait", "shop_db")
+    query("drop table orders")
+    project.skep("backup", "restore", volume, "-y")
     assert query("select count(*) from orders") == "50000"
