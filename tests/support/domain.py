@@ -33,12 +33,14 @@ from skep.domain.messages import (
     oneoffs,
     paths,
     planning,
+    restores,
     session,
     tables,
 )
 from skep.domain.rows import images as imagerows
 from skep.domain.rows import nodes, notifications, objects, pool, problems, stacks, updates, users
 from skep.domain.rows import oneoffs as oneoffrows
+from skep.domain.rows import restores as restorerows
 from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
 MODULES = (
@@ -78,6 +80,8 @@ MODULES = (
     autolock,
     oneoffs,
     oneoffrows,
+    restores,
+    restorerows,
     paths,
 )
 BYTES_LIMIT = 20
