@@ -73,8 +73,8 @@ class LeaderComponents(Actor[Leadership]):
         self.manages_storage = False
         # Deletes the files of a shared volume. Required for reaping expired previews.
         self.delete_volume_files: DeleteFiles | None = None
-        # Factories for the actors of optional features. Each takes the term.
-        self.optional_children: list[Callable[[int], Child]] = []
+        # Returns the actors of optional features, given the term.
+        self.list_optional_children: Callable[[int], list[Child]] = lambda term: []
         self._config = config
         self._store = store
         self._endpoints = endpoints
@@ -191,7 +191,7 @@ class LeaderComponents(Actor[Leadership]):
                 CertificateReconciler, self.env, keys, self._store, term, self.authority
             )
             children.append(Child("certificates", keys, order))
-        children += [make_child(term) for make_child in self.optional_children]
+        children += self.list_optional_children(term)
         self._supervisor = Supervisor(self.env, "leader", tuple(children), self._on_escalate)
         self._supervisor.start()
 

@@ -44,14 +44,10 @@ from skep.manager.nodeproxy.volumes import VolumeOperations
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
 from skep.manager.raft.storage.keystore import KeyStore
-from skep.manager.recovery.startup import recovery_child
 from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
-from skep.manager.server.backups import backups_child
-from skep.manager.server.mover import mover_child
-from skep.manager.server.notifier import notifier_child
-from skep.manager.server.restores import restores_child
+from skep.manager.server.optional import list_optional_children
 from skep.manager.server.tables import TableHandler
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.retention import TimeSeriesStorage
@@ -112,9 +108,6 @@ class ManagerNode:
         )
         self.store.attach(self.raft)
         self.leader.unreachable_managers = self._list_unreachable_managers
-        self.components.optional_children.append(
-            partial(notifier_child, env, self.store, self.leader)
-        )
         self._authorizer.members = lambda: self.raft.members
         barrier = ReadBarrier(env, self.store, self.leader)
         self._authorizer.sync_with_leader = partial(barrier.wait, after_write=True)
@@ -124,13 +117,10 @@ class ManagerNode:
         self._execs = ExecProxy(env, self.store, self.leader, config.cluster_id, self._audit.record)
         self._volumes = VolumeOperations(env, self.store, self._execs, self._audit.record)
         self.components.delete_volume_files = self._volumes.delete
-        self.components.optional_children.append(partial(mover_child, self._execs))
-        self.components.optional_children.append(partial(restores_child, self._execs))
+        self.components.list_optional_children = partial(list_optional_children, self._execs)
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
-        self.components.optional_children.append(partial(recovery_child, self._execs))
         self._sizes = sizes
-        self.components.optional_children.append(partial(backups_child, self._execs))
         # These actors are created once, because they hold no state that a restart would fix.
         children = (
             Child("leadership", self.components.mailbox, lambda: self.components),

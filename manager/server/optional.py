@@ -1,0 +1,84 @@
+"""The leader's actors for optional features. Each is imported and started on first use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any
+
+from skep.domain.rows.backups import BackupSeries, BackupSettings
+from skep.domain.rows.moves import VolumeMove
+from skep.domain.rows.notifications import NotificationChannel
+from skep.domain.rows.objects import Service
+from skep.domain.rows.recovery import Recovery, RecoveryPhase
+from skep.domain.rows.restores import Restore
+from skep.manager.nodeproxy.exec import ExecProxy
+from skep.manager.reconciler.loop import key_queue
+from skep.manager.reconciler.on_demand import RowFilters, when_row_exists
+from skep.runtime.actor import Actor, Mailbox
+from skep.runtime.supervisor import Child
+
+_Keys = Mailbox[Hashable]
+_Factory = Callable[[ExecProxy, _Keys, int], Actor[Any]]
+
+_BACKUP_FILTERS: RowFilters = {
+    BackupSeries: bool,
+    BackupSettings: lambda settings: settings.policy,
+    Service: lambda service: service.spec.backup and service.spec.backup.policy.schedule,
+}
+
+
+def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
+    """Return the supervisor entries for one term."""
+
+    def defer(name: str, create: _Factory, filters: RowFilters) -> Child:
+        keys = key_queue(name)
+        start_after = when_row_exists(execs.store, filters)
+        return Child(name, keys, partial(create, execs, keys, term), start_after)
+
+    return [
+        defer("notifications", _create_notifier, {NotificationChannel: bool}),
+        defer("moves", _create_mover, {VolumeMove: lambda move: not move.is_finished}),
+        defer("restores", _create_restorer, {Restore: lambda restore: not restore.is_finished}),
+        defer("recovery", _create_recovery_driver, {Recovery: _is_recovering}),
+        defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
+    ]
+
+
+def _is_recovering(recovery: Recovery) -> bool:
+    return recovery.phase is not RecoveryPhase.COMPLETE or bool(recovery.node_labels)
+
+
+def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.notifications.actor import Notifier
+    from skep.manager.notifications.adapters.sender import send
+
+    return Notifier(execs.env, keys, execs.store, term, leader=execs.leader, send=send)
+
+
+def _create_mover(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.moves.actor import VolumeMover
+
+    return VolumeMover(keys, execs, term)
+
+
+def _create_restorer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.restores.actor import RestoreReconciler
+
+    return RestoreReconciler(execs.env, keys, execs.store, term, execs)
+
+
+def _create_recovery_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.recovery.actor import RecoveryDriver
+
+    return RecoveryDriver(execs, keys, term)
+
+
+def _create_backup_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.backups.actor import BackupScheduler
+    from skep.manager.backups.adapters.backend import ResticBackend
+    from skep.manager.backups.context import BackupContext
+
+    backend, node_id = ResticBackend(execs), execs.leader.node_id
+    context = BackupContext(execs.env, execs.store, term, backend, execs.cluster_id, node_id)
+    return BackupScheduler(context, keys)
