@@ -10,6 +10,7 @@ from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX, Cluster, ProcessUse
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.manager.raft.core.members import Members
+from skep.manager.store.core.features import FEATURE_LEVEL
 from skep.manager.store.core.transaction import Transaction
 
 
@@ -47,6 +48,7 @@ def bootstrap_cluster(tx: Transaction, config: ManagerConfig) -> None:
             Cluster(
                 id=config.cluster_id,
                 block=config.block,
+                feature_level=FEATURE_LEVEL,
                 address_pools=config.address_pools,
                 default_engine=config.default_engine,
                 # If containers are available, non-admins do not need to run host processes.

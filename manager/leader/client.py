@@ -53,6 +53,7 @@ class LeaderClient:
         self.node_id: NodeId | None = None
         self.address: str | None = None
         self.managers: tuple[str, ...] = ()
+        self.manager_ids: frozenset[str] = frozenset()
         self.link_addresses: Mapping[str, str] = {}
         self.dispatcher = dispatcher
         self.node_links: Callable[[], Transport] | None = None

@@ -131,6 +131,7 @@ class LeaderComponents(Actor[Leadership]):
         self.client.address = None if leader is None else leader.control_address
         members = self._members.members
         self.client.managers = tuple(member.control_address for member in members)
+        self.client.manager_ids = frozenset(member.node_id for member in members)
         self.client.link_addresses = {member.control_address: member.address for member in members}
 
     # -------------------------------------------------------------------------- lifecycle

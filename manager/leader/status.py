@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Hashable
+from contextlib import suppress
 
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
-from skep.errors import CallError
+from skep.errors import CallError, Retryable
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.leader.client import LeaderClient
 from skep.manager.reconciler.loop import key_queue
 from skep.manager.rpc.errors import failed_precondition
-from skep.manager.store.store import Store
+from skep.manager.store.core.features import FEATURE_LEVEL, is_upgraded, mark_upgraded
+from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.actor import Actor
 from skep.runtime.env import CallHandler, Env, Timer
 
@@ -39,6 +41,7 @@ class StatusReporter(Actor[Hashable]):
         self._leader = leader
         self._endpoints = endpoints
         self._me = me
+        self._feature_levels: dict[str, int] = {me: FEATURE_LEVEL}
         self._timer: Timer | None = None
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -62,11 +65,15 @@ class StatusReporter(Actor[Hashable]):
             if leader.dispatcher is not None:
                 verdict = leader.dispatcher.netproxies_reported(self._me, progress)
                 self._endpoints.handle_duplicates(verdict)
+                await self._raise_feature_level()
             return
         if leader.address is None:
             return
         report = ManagerReport(
-            node_id=self._me, applied_version=self._store.version, netproxies=progress
+            node_id=self._me,
+            applied_version=self._store.version,
+            netproxies=progress,
+            feature_level=FEATURE_LEVEL,
         )
         try:
             response = await leader.call(
@@ -76,6 +83,13 @@ class StatusReporter(Actor[Hashable]):
             log.debug("report to=%s failed why=%s", leader.address, error)
             return
         self._endpoints.handle_duplicates(codec.decode(ManagerReportResponse, response).copies)
+
+    async def _raise_feature_level(self) -> None:
+        """Enable new tables once all managers support them. The next report retries a failure."""
+        levels = (self._feature_levels.get(node_id, 0) for node_id in self._leader.manager_ids)
+        if not is_upgraded(self._store.tables) and min(levels, default=0) >= FEATURE_LEVEL:
+            with suppress(Retryable, OutcomeUnknown):
+                await self._store.update(mark_upgraded, term=self._leader.term)
 
     def _set_timer(self) -> None:
         self._timer = self.env.clock.call_at(self.env.now() + PERIOD_S, self._on_timer)
@@ -88,5 +102,6 @@ class StatusReporter(Actor[Hashable]):
         report = codec.decode(ManagerReport, data)
         if self._leader.dispatcher is None:
             raise failed_precondition("this manager is not the leader")
+        self._feature_levels[report.node_id] = report.feature_level
         verdict = await self._leader.dispatcher.manager_reported(report)
         return codec.encode(ManagerReportResponse(term=self._leader.term, copies=verdict))

@@ -33,6 +33,7 @@ from skep.manager.store.core.command import (
     is_too_big,
     wire_size,
 )
+from skep.manager.store.core.features import check_compatible, is_upgraded
 from skep.manager.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.tables import KINDS, Tables
@@ -339,7 +340,7 @@ class Store:
         now_ns = self._next_stamp()
         outer = Transaction(self._database.tables, now_ns)
         terms = (None, term) if self._raft.is_leader else ()
-        until = self._env.now() + RUN_LIMIT_S
+        until, is_mixed = self._env.now() + RUN_LIMIT_S, not is_upgraded(self.tables)
         while self._waiting and (self._env.now() < until or not batch):
             write = (self._urgent or self._deferred)[0]
             if write.term not in terms:
@@ -352,6 +353,8 @@ class Store:
                 write.result = write.fn(inner)
                 if write.term is not None:
                     check_system_writes(inner)
+                if is_mixed:
+                    check_compatible(inner)
                 added = inner.changes()
                 added_size = sum(map(wire_size, added))
                 if is_too_big(len(added), added_size):

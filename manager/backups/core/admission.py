@@ -120,7 +120,6 @@ def _is_new(view: View, stack: Stack | None, spec: ServiceSpec) -> bool:
 def _check_service(
     tx: Transaction, stack: str, spec: ServiceSpec, backup: BackupSpec, field: str
 ) -> None:
-    _require_upgraded(tx)
     if backup.is_disabled:
         return
     policy = resolve_policy(backup.policy, get_settings(tx).policy)
@@ -131,14 +130,6 @@ def _check_service(
         problem = problem or _find_excess(backup.policy)
     if problem:
         raise failed_precondition(f"{field}: {problem}", field)
-
-
-def _require_upgraded(view: View) -> None:
-    """Raise CallError if a manager would drop the settings from its copy of the spec."""
-    for node in view.all(Node):
-        has_agent = node.role is NodeRole.MANAGER and node.description.attributes
-        if has_agent and why_cannot_back_up(node, needs_restic=False):
-            raise failed_precondition(f"x-backup requires an upgrade of manager {node.name}")
 
 
 def _find_volumes(view: View, spec: ServiceSpec) -> dict[str, tuple[str, bool]]:

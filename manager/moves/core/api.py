@@ -11,7 +11,7 @@ from skep.domain.rows.moves import (
     VolumeMove,
     VolumeMovesResponse,
 )
-from skep.domain.rows.nodes import Node, NodeRole, supports_task_streams
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.moves.core import planning, steps
@@ -38,7 +38,6 @@ def move_volumes(
     """
     if request.drain_nodes and (request.ref or request.target or request.source):
         raise invalid_field("drain_nodes", "cannot be combined with ref, target or source")
-    _check_managers(tx)
     _trim_history(tx)
     if request.drain_nodes:
         return VolumeMovesResponse(moves=tuple(_move_for_drain(tx, request, new_id)))
@@ -50,14 +49,6 @@ def move_volumes(
     if problem := holds.busy_reason(volume) or planning.find_problem(tx, move):
         raise failed_precondition(f"cannot move {volume.name}: {problem}")
     return VolumeMovesResponse(moves=(_start(tx, move),))
-
-
-def _check_managers(tx: Transaction) -> None:
-    """Reject a move while a manager could not store it."""
-    for node in tx.all(Node):
-        has_agent = bool(node.description.attributes)
-        if node.role is NodeRole.MANAGER and has_agent and not supports_task_streams(node):
-            raise failed_precondition(f"volume moves require an upgrade of manager {node.name}")
 
 
 def _choose_source(tx: Transaction, volume: Volume, ref: str) -> NodeId:

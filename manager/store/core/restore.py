@@ -26,13 +26,13 @@ from skep.domain.rows.restores import Restore
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.store.core.command import Database
+from skep.manager.store.core.features import FEATURE_LEVEL
 from skep.manager.store.core.tables import KINDS, View
 
 # These rows belong to the old cluster's machines and clients. Services get new tasks, and
 # the new cluster has its own CA.
 _NOT_RESTORED = (
-    Restore,
-    *(StoragePool, Image, VolumeMove),
+    *(StoragePool, Image, Restore, VolumeMove),
     *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, Recovery),
 )
 
@@ -81,7 +81,7 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
         case User():
             return replace(row, serials=(), expires_at_ns=0)
         case Cluster():
-            return replace(row, id=cluster_id, block=block)
+            return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():
             return replace(row, holds=())
         case Volume():

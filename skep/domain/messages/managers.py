@@ -138,6 +138,8 @@ class ManagerReport(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     applied_version: int
     netproxies: tuple[NetproxyProgress, ...] = ()
+    feature_level: int = 1
+    """The highest `Cluster.feature_level` that the manager supports."""
 
 
 class ManagerReportResponse(Struct, frozen=True, kw_only=True):

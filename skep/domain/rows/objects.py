@@ -75,6 +75,7 @@ class Cluster(Object, frozen=True, kw_only=True):
     block: int = 0
     """The cluster's loopback address block B: nodes use 127.B.0.k and tasks use 127.B.16-255.x."""
     feature_level: int = 1
+    """The set of tables that all managers support. It never decreases."""
     task_history_limit: int = 5
     address_pools: tuple[str, ...] = ()
     """The pools for networks that specify no subnet. Empty selects the default pools."""

@@ -83,14 +83,6 @@ def test_schedule_requires_restic_on_a_manager() -> None:
         store.deploy(database(DATA))
 
 
-def test_settings_require_upgraded_managers() -> None:
-    store = make_store()
-    old = with_value(node("m1", role=NodeRole.MANAGER), "description.attributes", (("a", "b"),))
-    store.transact(lambda tx: tx.create(old))
-    with pytest.raises(CallError, match="upgrade"):
-        store.deploy(database(DATA, policy=BackupPolicy(), is_disabled=True))
-
-
 def test_existing_settings_never_block_a_release() -> None:
     store = make_store()
     store.deploy(database(DATA))
