@@ -78,7 +78,9 @@ class VolumeMover(Reconciler):
         elif move.phase in _NODE_PHASES:
             transfer = Transfer(self._execs, move)
             task = self.env.spawn(f"move/{move.id}", self._run_with_retries(move, transfer))
-            task.add_done_callback(lambda done: done.cancelled() or self.mailbox.send(key))
+            task.add_done_callback(
+                lambda done: None if done.cancelled() else self.mailbox.send(key)
+            )
             self._work[move.id] = _Work(move.phase, transfer, task)
         await self._write(move, steps.advance)
 

@@ -106,7 +106,9 @@ class RestoreReconciler(Reconciler):
             *(restore.id, work.phase.value, restore.parts[work.part_index].volume, attempt),
         )
         task = self.env.spawn(f"restore/{restore.id}", self._run(restore, attempt))
-        task.add_done_callback(lambda _: task.cancelled() or self.mailbox.send(restore.id))
+        task.add_done_callback(
+            lambda done: None if done.cancelled() else self.mailbox.send(restore.id)
+        )
         self._jobs[restore.id] = _Job(work, task, attempt)
 
     async def _run(self, restore: Restore, attempt: int) -> steps.JobResult:

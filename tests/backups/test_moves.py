@@ -17,7 +17,8 @@ import pytest
 from skep.client import FailedPrecondition
 from skep.domain.rows.moves import MovePhase
 from tests.backups.conftest import MakeCluster
-from tests.compose.cluster import BUSYBOX, Cluster
+from tests.compose.cluster import Cluster
+from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.moves import WITHIN_S, StatefulService
 

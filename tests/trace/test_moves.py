@@ -55,13 +55,13 @@ def start(stage: Stage, ref: str = "data", target: str = "n2", **options: Any) -
 def run_until(stage: Stage, phase: MovePhase = MovePhase.COMPLETED) -> VolumeMove:
     """Advance all moves until the latest one is in a phase."""
     for _ in range(50):
-        for move in [row for row in stage.store.tables.all(VolumeMove) if not row.is_finished]:
-            if move.phase in (MovePhase.CHECKING, MovePhase.COPYING, MovePhase.SYNCING):
-                stage.store.commit(partial(steps.finish_work, move=move, new_id=IDS.__next__))
+        for active in [row for row in stage.store.tables.all(VolumeMove) if not row.is_finished]:
+            if active.phase in (MovePhase.CHECKING, MovePhase.COPYING, MovePhase.SYNCING):
+                stage.store.commit(partial(steps.finish_work, move=active, new_id=IDS.__next__))
             else:
-                stage.store.commit(partial(steps.advance, move=move))
+                stage.store.commit(partial(steps.advance, move=active))
         stage.advance(0.5)
-        *_, move = stage.store.tables.all(VolumeMove)
+        move: VolumeMove = list(stage.store.tables.all(VolumeMove))[-1]
         if move.phase is phase:
             return move
         stage.run()

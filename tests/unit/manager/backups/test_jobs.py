@@ -38,7 +38,7 @@ def run(outcome: BackupResult | Exception | None, node_id: str = "w1") -> Backup
                 return outcome or RESULT
 
         jobs = SlowJobs(harness.worker, mock.Mock(), {}, "")
-        start = jobs.start if outcome else mock.AsyncMock(return_value=Echo())
+        start = mock.AsyncMock(wraps=jobs.start) if outcome else mock.AsyncMock(return_value=Echo())
         handlers = OperationHandlers(backups=start)
         harness.runner = ExecRunner(harness.worker, CLUSTER, NodeId("w1"), {}, handlers)
         execs, worker = harness.execs[0], node("w1")
