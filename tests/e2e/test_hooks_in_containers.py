@@ -166,11 +166,16 @@ def test_next_hook_kills_previous_hook(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_main_process_exit_terminates_hook(tmp_path: Path, docker: Dockerd) -> None:
+def test_main_process_exit_terminates_hook(
+    tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A busy engine can take longer than the default to report the container's exit.
+    monkeypatch.setattr("skep.worker.engine.docker.adapters.hooks.OUTPUT_DRAIN_S", 60.0)
+
     async def body(bench: Bench) -> None:
-        await bench.run("t1", "sleep", "1")
+        await bench.run("t1", "sh", "-c", "until [ -e /hook-started ]; do sleep 0.1; done")
         with pytest.raises(Retryable, match="has exited"):
-            await bench.engine.run_hook(T1, run("sleep 1000"))
+            await bench.engine.run_hook(T1, run(": > /hook-started; sleep 1000"))
 
     on_bench(tmp_path, docker, body)
 
