@@ -131,3 +131,5 @@ def test_upgrade_loses_no_request(release_of: Release) -> None:
         assert inside(name, "skep", "version") == f"skep {version}\n"
     # New features work in a cluster that was created by the previous release.
     eventually(lambda: "web" in inside("m2", "skep", "service", "stats"), HISTORY_S)
+    assert "Recovery key" in inside("m2", "skep", "backup", "policy", "set", "--schedule", "@daily")
+    inside("m2", "skep", "backup", "run", within_s=HISTORY_S)
