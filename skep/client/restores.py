@@ -199,6 +199,9 @@ class Restores(ResourceClient):
 
         Returns:
             The restores, oldest first.
+
+        Raises:
+            Unavailable: No manager responded in time.
         """
         request = ListRestoresRequest()
         return (await self._caller.call("ListRestores", request, ListRestoresResponse)).restores

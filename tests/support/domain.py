@@ -20,8 +20,12 @@ from skep.domain.base import Pairs, Struct, pairs
 from skep.domain.messages import (
     attach,
     autolock,
+    backup_policy,
+    backups,
     calls,
+    catalog,
     control,
+    destinations,
     endpoints,
     execution,
     files,
@@ -32,15 +36,30 @@ from skep.domain.messages import (
     managers,
     oneoffs,
     paths,
+    peers,
     planning,
     restores,
     session,
     tables,
 )
+from skep.domain.rows import backups as backuprows
+from skep.domain.rows import (
+    holds,
+    moves,
+    nodes,
+    notifications,
+    objects,
+    pool,
+    problems,
+    recovery,
+    stacks,
+    updates,
+    users,
+)
 from skep.domain.rows import images as imagerows
-from skep.domain.rows import nodes, notifications, objects, pool, problems, stacks, updates, users
 from skep.domain.rows import oneoffs as oneoffrows
 from skep.domain.rows import restores as restorerows
+from skep.domain.spec import backups as backupspecs
 from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
 MODULES = (
@@ -82,6 +101,16 @@ MODULES = (
     oneoffrows,
     restores,
     restorerows,
+    backup_policy,
+    backups,
+    backuprows,
+    backupspecs,
+    catalog,
+    destinations,
+    holds,
+    moves,
+    peers,
+    recovery,
     paths,
 )
 BYTES_LIMIT = 20

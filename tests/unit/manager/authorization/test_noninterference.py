@@ -64,6 +64,7 @@ from skep.manager.dockerapi.messages import Request, Response
 from skep.manager.dockerapi.service import DockerApiRouter
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.manager.leader.client import LeaderClient
+from skep.manager.store.core.features import FEATURE_LEVEL
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.annotations import CRASH
@@ -137,7 +138,9 @@ class Manager:
         """Store `value` in every secret of the bank as an admin, then switch the caller to Anna."""
         act_as(Role.ADMIN, "root")
         description = replace(node().description, engines=(DOCKER,))
-        await self.create(Cluster(id="c1"), ANNA, node("n1", description=description))
+        await self.create(
+            Cluster(id="c1", feature_level=FEATURE_LEVEL), ANNA, node("n1", description=description)
+        )
         for name, request in secret_writes(value):
             await self.call(name, request)
         await self.call("CreateConfig", replace(CREATED["CreateConfig"], request_id="config"))
