@@ -12,9 +12,11 @@ from hypothesis import strategies as st
 from skep.api import descriptors, protobuf_convert
 from skep.domain import base
 from skep.domain.base import Struct
+from skep.domain.messages.backups import BackupResult
 from skep.domain.messages.control import CreateServiceRequest, GetRequest
 from skep.domain.messages.joining import JoinToken
 from skep.domain.messages.session import AssignmentSet
+from skep.domain.rows.backups import BackupDestination, BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     IdempotencyRecord,
@@ -26,12 +28,14 @@ from skep.domain.rows.objects import (
     UnlockKey,
 )
 from skep.domain.rows.pool import StorageReport
+from skep.domain.rows.recovery import Recovery
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, minimal_instance
 
 # Rows that never leave the database, and types that are sent as text.
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
+UNSENT |= {BackupDestination, BackupResult, BackupSettings, Recovery}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.
