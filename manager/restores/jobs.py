@@ -61,6 +61,7 @@ async def run_current_job(execs: ExecProxy, restore: Restore) -> JobResult:
 def _build_job(view: View, restore: Restore) -> BackupJob:
     part, action = restore.parts[restore.part_index], _ACTIONS[restore.phase]
     volume = get_volume(view, part)
+    is_new_copy = restore.target in (RestoreTarget.LOST, RestoreTarget.NEW)
     job = BackupJob(
         action=action,
         operation_id=restore.id,
@@ -69,7 +70,7 @@ def _build_job(view: View, restore: Restore) -> BackupJob:
         driver_options=volume.driver_options,
         engine=part.engine,
         is_confined=is_limited(act_for(Transaction(view, 0), restore.author)),
-        keep_previous=restore.target in (RestoreTarget.LOST, RestoreTarget.NEW),
+        keep_previous=is_new_copy or bool(restore.unconfirmed),
     )
     if action is (BackupAction.LOAD_DUMP if part.is_dump else BackupAction.STAGE):
         backup = find(view, Backup, part.backup_id)

@@ -25,6 +25,13 @@ def get_held_node(volume: Volume, restore: Restore) -> NodeId | None:
     return restore.node_id if volume.locations else None
 
 
+def list_user_names(view: View, restore: Restore) -> set[str]:
+    """Return the services that should currently be running on the copy that is being replaced."""
+    volume = get_volume(view, restore.parts[0])
+    tasks = holds.find_users(view, volume, get_held_node(volume, restore))
+    return {task.service_name for task in tasks if task.is_wanted}.intersection(restore.services)
+
+
 def find_starting_service(view: View, restore: Restore, now_ns: int) -> str:
     """Return the name of a user of the restored volume that is not stable yet, or "".
 

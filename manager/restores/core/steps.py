@@ -179,6 +179,8 @@ def _finish_staging(tx: Transaction, restore: Restore, new_id: NewId) -> None:
     if not _has_parts_left(restore):
         if restore.target is RestoreTarget.EXISTING:
             restore = outcomes.hold_users(tx, restore)
+            users = startup.list_user_names(tx, restore)
+            restore = replace(restore, unconfirmed=tuple(sorted(users)))
         enter(tx, restore, RestorePhase.STOPPING)
 
 
@@ -254,7 +256,11 @@ def _await_start(tx: Transaction, restore: Restore, new_id: NewId) -> None:
     elif name := startup.find_starting_service(tx, restore, tx.now_ns):
         _wait(tx, restore, f"waiting for {name} to become healthy")
     else:
-        enter(tx, restore, RestorePhase.COMMITTING)
+        gone = tuple(sorted(set(restore.unconfirmed) - startup.list_user_names(tx, restore)))
+        if gone:
+            note = f"{gone[0]} stopped before it was healthy with the restored data\n"
+            restore = replace(restore, output=restore.output + note)
+        enter(tx, replace(restore, unconfirmed=gone), RestorePhase.COMMITTING)
 
 
 def _finish_commit(tx: Transaction, restore: Restore, new_id: NewId) -> None:

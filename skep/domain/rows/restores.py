@@ -99,6 +99,11 @@ class Restore(Object, frozen=True, kw_only=True):
     """Why the restore failed. It may quote a command's output."""
     output: str = ""
     """The end of the check's output, or notes from the node."""
+    unconfirmed: tuple[str, ...] = ()
+    """The volume's services that were stopped, and have not been healthy with the restored data.
+
+    If any remain at the end, the previous files are kept.
+    """
 
     @property
     def is_finished(self) -> bool:

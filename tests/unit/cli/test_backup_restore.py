@@ -12,12 +12,14 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.rows.backups import Backup, BackupKind
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import OldCopy, Service, Volume
 from skep.domain.rows.restores import Restore, RestorePhase
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
+from skep.manager.resources.core.find import find
 from skep.manager.restores import jobs
 from skep.manager.restores.core.lost import restore_lost_volumes
+from skep.manager.store.core.transaction import Transaction
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 from tests.support.restores import NODE_ATTRIBUTES, add_backup
@@ -42,9 +44,11 @@ class Nodes:
     def __init__(self) -> None:
         self.actions: list[str] = []
         self.failing: dict[str, Code] = {}
+        self.keeps_previous = False
 
     async def run_job(self, execs: object, node_id: str, job: BackupJob) -> BackupResult:
         self.actions.append(job.action.value)
+        self.keeps_previous = job.keep_previous
         if job.action.value in self.failing:
             raise CallError(self.failing[job.action.value], "the disk failed")
         return BackupResult()
@@ -101,6 +105,7 @@ def test_restore_confirms_and_restarts_only_users_and_dependents(
     assert not shell.cluster.all(Restore)
     succeed(shell, "backup restore shop_data -y")
     assert nodes.actions == ["stage", "swap", "commit"]
+    assert not nodes.keeps_previous
     counts = [len(shell.cluster.tasks(f"shop_{name}")) for name in ("db", "web", "tail")]
     assert counts == [2, 2, 1]
     assert "completed" in succeed(shell, "backup restores")
@@ -214,3 +219,16 @@ def test_lost_volumes_wait_for_a_node_and_hold_dependents(shell: Shell) -> None:
     succeed(shell, f"node update {others[1]} --availability active")
     cluster.wait_until(lambda: is_running(shell, "shop_web"))
     assert is_running(shell, "shop_db")
+
+
+@pytest.mark.parametrize("line", ["service scale shop_db=0 -d", "stack rm shop"])
+def test_previous_files_are_kept_if_the_service_is_stopped_before_it_is_healthy(
+    shell: Shell, nodes: Nodes, line: str
+) -> None:
+    shell.cluster.agents.script("shop_db", Hold())
+    succeed(shell, "backup restore shop_data -yd")
+    wait_for(shell, RestorePhase.STARTING)
+    succeed(shell, line)
+    wait_for(shell, RestorePhase.COMPLETED)
+    assert nodes.keeps_previous
+    assert "shop_db stopped before" in shell.cluster.all(Restore)[0].output
