@@ -7,7 +7,7 @@ from collections.abc import Callable
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.messages.restores import CancelRestoreRequest, RestoreBackupRequest
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestorePhase, RestoreTarget
 from skep.domain.rows.stacks import Stack
@@ -90,10 +90,14 @@ def launch(tx: Transaction, restore: Restore, node: str, new_id: Callable[[], st
 def cancel_restore(tx: Transaction, request: CancelRestoreRequest) -> Restore:
     """Cancel a restore. Raises CallError if it does not exist or can no longer be reverted."""
     restore = find(tx, Restore, request.ref)
-    if restore.is_finished or restore.phase is RestorePhase.COMMITTING:
+    node = tx.get(Node, restore.node_id or "")
+    if restore.phase is RestorePhase.COMMITTING and node and node.state is NodeState.DOWN:
+        # The restore's lock would otherwise prevent a recovery on another node.
+        outcomes.abandon(tx, restore, "it went down after the restore had succeeded")
+    elif restore.is_finished or restore.phase is RestorePhase.COMMITTING:
         result = "failed" if restore.error else "succeeded"
         raise failed_precondition(f"restore {restore.id} has already {result}")
-    if restore.phase is not RestorePhase.REVERTING:
+    elif restore.phase is not RestorePhase.REVERTING:
         outcomes.fail(tx, restore, f"canceled by {author_of(tx)}")
     elif request.force:
         outcomes.abandon(tx, restore, "the restore was canceled with --force")

@@ -232,3 +232,16 @@ def test_previous_files_are_kept_if_the_service_is_stopped_before_it_is_healthy(
     wait_for(shell, RestorePhase.COMPLETED)
     assert nodes.keeps_previous
     assert "shop_db stopped before" in shell.cluster.all(Restore)[0].output
+
+
+def test_node_that_fails_during_the_cleanup_does_not_block_recovery(
+    shell: Shell, nodes: Nodes
+) -> None:
+    nodes.failing = {"commit": Code.UNAVAILABLE}
+    restore_id = succeed(shell, "backup restore shop_data -yd")
+    wait_for(shell, RestorePhase.COMMITTING)
+    assert "already succeeded" in fail(shell, f"backup cancel {restore_id}")
+    kill_database_node(shell)
+    succeed(shell, f"backup cancel {restore_id}")
+    nodes.failing = {}
+    succeed(shell, "service recover shop_db --latest --allow-empty -y")
