@@ -79,7 +79,30 @@ def _choose_node(tx: Transaction, restore: Restore) -> Node:
     source = tx.named(Volume, restore.parts[0].replaces)
     holders = {place.node_id for place in source.locations} if source else set()
     holders.update(node.id for node in candidates if node.name == restore.parts[0].lost_node)
-    return min(candidates, key=lambda node: (node.id not in holders, load[node.id], node.name))
+    own, replicas = _find_service_nodes(tx, restore, others)
+
+    def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
+        id_ = node.id
+        return id_ not in holders, id_ not in own, id_ in replicas, load[id_], node.name
+
+    return min(candidates, key=rank)
+
+
+def _find_service_nodes(
+    view: View, restore: Restore, others: list[Restore]
+) -> tuple[set[NodeId | None], set[NodeId | None]]:
+    """Return the nodes with other volumes of the restored slot, and those of the other replicas.
+
+    A slot can run only if all its volumes are on one node, and members need separate nodes.
+    """
+    part = restore.parts[0]
+    creating = (row for row in others if row.target is RestoreTarget.NEW)
+    places = [(at.service, at.slot, row.node_id) for row in creating for at in row.parts]
+    for volume in view.all(Volume):
+        places += [(at.service_name, at.slot, at.node_id) for at in volume.locations]
+    slots = [(slot, node_id) for name, slot, node_id in places if name == part.service]
+    own = {node_id for slot, node_id in slots if slot == part.slot}
+    return own, {node_id for slot, node_id in slots if slot != part.slot}
 
 
 def _why_unfit(view: View, restore: Restore, part: RestorePart, node: Node) -> str:

@@ -245,3 +245,17 @@ def test_node_that_fails_during_the_cleanup_does_not_block_recovery(
     succeed(shell, f"backup cancel {restore_id}")
     nodes.failing = {}
     succeed(shell, "service recover shop_db --latest --allow-empty -y")
+
+
+def test_removed_volumes_of_a_slot_return_to_one_node(shell: Shell) -> None:
+    shell.cluster.write(partial(add_backup, name="shop_logs", backup_id="logs"))
+    succeed(shell, "stack rm shop")
+    for name in ("shop_data", "shop_logs"):
+        shell.cluster.write(partial(remove_volume, name=name))
+    for name in ("shop_data", "shop_logs"):
+        succeed(shell, f"backup restore {name}")
+    assert len({restore.node_id for restore in shell.cluster.all(Restore)}) == 1
+
+
+def remove_volume(tx: Transaction, name: str) -> None:
+    tx.remove(Volume, find(tx, Volume, name).id)
