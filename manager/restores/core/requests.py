@@ -269,6 +269,8 @@ def _find_node(view: View, volume: Volume, series: BackupSeries, ref: str) -> No
     elif len(nodes) > 1:
         slot = series.service, series.slot
         nodes = {at.node_id for at in places if (at.service_name, at.slot) == slot}
+    else:
+        _check_same_replica(view, volume, series)
     if len(nodes) != 1:
         raise failed_precondition(
             f"use --node to select a node that has a copy of volume {volume.name}; see 'skep "
@@ -276,3 +278,15 @@ def _find_node(view: View, volume: Volume, series: BackupSeries, ref: str) -> No
             "node",
         )
     return nodes.pop()
+
+
+def _check_same_replica(view: View, volume: Volume, series: BackupSeries) -> None:
+    """Raise CallError if a volume's only copy belongs to another replica than a series does."""
+    slots = {at.slot for at in volume.locations if at.service_name == series.service}
+    for other in view.all(BackupSeries) if series.slot not in slots else ():
+        if (other.volume, other.service) == (volume.name, series.service) and other.slot in slots:
+            raise failed_precondition(
+                f"the backup is of {series.service}.{series.slot}, but volume {volume.name} has "
+                f"only the data of another replica; start replica {series.slot} first, select "
+                f"--slot {other.slot}, or use --node to replace that data"
+            )

@@ -259,3 +259,13 @@ def test_removed_volumes_of_a_slot_return_to_one_node(shell: Shell) -> None:
 
 def remove_volume(tx: Transaction, name: str) -> None:
     tx.remove(Volume, find(tx, Volume, name).id)
+
+
+def test_replica_without_a_copy_does_not_overwrite_another_replica(shell: Shell) -> None:
+    succeed(shell, "service create --name kv --replicas 2 --mount source=kv,target=/data -- serve")
+    for copy in (0, 1):
+        shell.cluster.write(partial(add_backup, name="kv", backup_id=f"kv{copy}", copy=copy))
+    succeed(shell, "service rm kv")
+    shell.cluster.write(partial(remove_volume, name="kv"))
+    succeed(shell, "backup restore kv -y --slot 1")
+    assert "another replica" in fail(shell, "backup restore kv -y --slot 2")
