@@ -36,7 +36,8 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     backups = {copy.volume.name: _list_backups(view, copy, user) for copy in group}
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
-    notes = [f"backup {id_} cannot be used: {why}" for id_, why in reasons.items() if why]
+    notes = [note for copy in group for note in _describe_old_copies(view, copy)]
+    notes += [f"backup {id_} cannot be used: {why}" for id_, why in reasons.items() if why]
     old_files, can_use_old_files = _describe_old_files(view, group[0])
     names = {name for copy in group for name, _ in list_current_slots(view, copy)}
     return RecoveryPlan(
@@ -128,6 +129,19 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
         return f"use the files on node {name}, if it still has them", True
     action = f"join the machine {name} again" if node is None else f"repair node {name}"
     return f"{action}, then run this command with --existing", False
+
+
+def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
+    """Yield a note for each complete copy that a move or an earlier recovery has left behind."""
+    first = f"remove node {copy.node_name}, then " if copy.down_node_id else ""
+    for old in copy.volume.old_copies:
+        node = view.get(Node, old.node_id)
+        if node is not None and node.name != copy.node_name and not old.is_partial:
+            yield (
+                f"node {node.name} has an old copy of {copy.volume.name}, without the changes "
+                f"since the volume left that node; to use it, {first}run this command with "
+                f"--existing --node {node.name}"
+            )
 
 
 def _list_choices(backups: Mapping[str, Sequence[Backup]]) -> Iterator[RecoveryChoice]:

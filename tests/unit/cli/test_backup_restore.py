@@ -269,3 +269,10 @@ def test_replica_without_a_copy_does_not_overwrite_another_replica(shell: Shell)
     shell.cluster.write(partial(remove_volume, name="kv"))
     succeed(shell, "backup restore kv -y --slot 1")
     assert "another replica" in fail(shell, "backup restore kv -y --slot 2")
+
+
+def test_recover_mentions_the_copy_that_a_move_has_left(shell: Shell) -> None:
+    other = min({"w1", "w2", "w3"} - {kill_database_node(shell)})
+    copy = OldCopy(node_id=shell.cluster.node(other).id, engine="docker", moved_at_ns=0)
+    shell.cluster.put(get_volume(shell), old_copies=(copy,))
+    assert f"node {other} has an old copy of shop_data" in fail(shell, "service recover shop_db")
