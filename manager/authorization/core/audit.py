@@ -62,8 +62,9 @@ def build_entry(caller: Caller, method: str, subject: str = "", refusal: str = "
 def subject_of(request: object) -> str:
     """Return the name of the object that a request refers to."""
     spec = getattr(getattr(request, "deploy", request), "spec", None)
-    names = (getattr(spec, "name", ""), getattr(request, "ref", ""), getattr(request, "name", ""))
-    return str(next(filter(None, names), ""))
+    fields = (getattr(request, field, "") for field in ("ref", "name", "volume"))
+    names = (getattr(spec, "name", ""), *fields)
+    return next((name for name in names if name and isinstance(name, str)), "")
 
 
 def subject_of_encoded(method: str, request: bytes) -> str:
