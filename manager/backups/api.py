@@ -17,12 +17,13 @@ from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError, Code
 from skep.manager.authorization.core.ownership import Owners
-from skep.manager.authorization.core.permissions import check_volume, limited_user
+from skep.manager.authorization.core.permissions import check_rows, check_volume, limited_user
 from skep.manager.backups.core import catalog
-from skep.manager.backups.core.coverage import Coverage
+from skep.manager.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.backups.core.health import list_health
 from skep.manager.backups.core.series import sync_cluster, sync_volume
 from skep.manager.backups.core.settings import get_settings
+from skep.manager.backups.core.sources import list_foreign_tasks
 from skep.manager.backups.core.stores import why_unavailable
 from skep.manager.control.lazy import ApiContext
 from skep.manager.control.pauses import with_pauses
@@ -90,7 +91,7 @@ def run_backup(
         for copy, series_id in sync_volume(tx, volume.name, new_id, unscheduled=True):
             if request.ref == volume.name or not copy.exclusion:
                 if user is not None:
-                    check_volume(tx, user, volume)
+                    _check_copy(tx, user, copy)
                 series_ids.append(series_id)
     is_cluster = not request.ref or (request.ref == CLUSTER_SERIES and not series_ids)
     if user is None and get_settings(tx).policy is not None and (is_cluster or series_ids):
@@ -107,6 +108,13 @@ def run_backup(
         checked_at_ns = 0 if request.check else series.checked_at_ns
         tx.update(replace(series, requested_at_ns=tx.now_ns, checked_at_ns=checked_at_ns))
     return RunBackupResponse(series_ids=tuple(series_ids), requested_at_ns=tx.now_ns)
+
+
+def _check_copy(view: View, user: User, copy: VolumeCopy) -> None:
+    """Deny a backup that would stop a service, or run its commands, outside the user's stacks."""
+    check_volume(view, user, copy.volume)
+    stopped = list_foreign_tasks(view, copy) if copy.spec.stop else ()
+    check_rows(view, user, (copy.service, *stopped))
 
 
 def _select_volumes(view: View, ref: str, user: User | None) -> list[Volume]:

@@ -182,6 +182,13 @@ def check_volume(view: View, user: User, volume: Volume) -> None:
     _check_options(user, volume, owners.admin_volumes.get(volume.name, ""))
 
 
+def is_admin_volume(view: View, volume: Volume) -> bool:
+    """Return whether a volume's driver or options restrict its files to admins."""
+    defined_with = Owners(view).admin_volumes.get(volume.name, "")
+    user = stack_deployer(volume.stack)
+    return bool(_denial_reason(partial(_check_options, user, volume, defined_with)))
+
+
 def service_permissions(view: View, caller: Caller | None, service: Service) -> Permissions:
     """Return the caller's permissions on a service.
 

@@ -14,6 +14,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.backups import BackupPolicy
 from skep.domain.spec.schedules import next_run_ns
+from skep.manager.authorization.core.permissions import is_admin_volume
 from skep.manager.backups.core import catalog
 from skep.manager.backups.core.coverage import Coverage, VolumeCopy, resolve_policy
 from skep.manager.backups.core.settings import get_settings
@@ -50,6 +51,8 @@ def match_copies(view: View, volume_name: str) -> list[tuple[VolumeCopy, BackupS
     free = [
         row for row in list_series(view, volume_name) if (row.stack, row.service_stack) == stacks
     ]
+    if any(row.is_admin_only for row in free) and not is_admin_volume(view, copies[0].volume):
+        free = [r for r in free if not r.is_admin_only or r.volume_id == copies[0].volume.id]
     matched: dict[int, BackupSeries] = {}
     for matches in _MATCHES:
         for index, copy in enumerate(copies):
@@ -115,6 +118,7 @@ def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSe
         node_id=copy.node_id,
         node_name=copy.node_name,
         is_lost=copy.is_lost,
+        is_admin_only=series.is_admin_only or is_admin_volume(tx, copy.volume),
     )
 
 

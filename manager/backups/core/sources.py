@@ -14,6 +14,7 @@ from skep.domain.messages.backups import BackupAction, BackupJob, why_cannot_bac
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.storage import BACKUP_LABEL
 from skep.domain.volumes import can_use
 from skep.manager.backups.core.coverage import VolumeCopy, find_tasks
@@ -116,12 +117,22 @@ def _as_dump(job: BackupJob, copy: VolumeCopy, running: RunningTask | None) -> B
 
 
 def _check_own_tasks(view: View, copy: VolumeCopy) -> None:
+    if tasks := list_foreign_tasks(view, copy):
+        raise BackupFailed(
+            f"'stop: true' would stop {tasks[0].name} in another stack; use a dump instead"
+        )
+
+
+def list_foreign_tasks(view: View, copy: VolumeCopy) -> list[Task]:
+    """Return the unfinished tasks on a copy, except in the controlling stack and its previews."""
     stack = stack_name(view, copy.service)
-    for task, _ in find_tasks(view, copy):
-        if not task.is_terminal and stack_name(view, view.get(Service, task.service_id)) != stack:
-            raise BackupFailed(
-                f"'stop: true' would stop {task.name} in another stack; use a dump instead"
-            )
+    previews = (row.name for row in view.all(Stack) if row.preview and row.preview.stack == stack)
+    own = {stack, *previews}
+    return [
+        task
+        for task, _ in find_tasks(view, copy)
+        if not task.is_terminal and stack_name(view, view.get(Service, task.service_id)) not in own
+    ]
 
 
 def has_writer(view: View, copy: VolumeCopy, since_ns: int) -> bool:

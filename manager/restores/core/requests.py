@@ -18,13 +18,12 @@ from skep.domain.volumes import volume_name_problem
 from skep.errors import invalid_field
 from skep.manager.authorization.core import permissions
 from skep.manager.authorization.core.ownership import Owners, denied, describe_limits
-from skep.manager.resources.core import holds
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.volume_users import VolumeUsers
 from skep.manager.restores.core import lost, outcomes
 from skep.manager.restores.core.placement import get_volume, place
 from skep.manager.restores.core.selection import build_part, count_copies, select_backup
-from skep.manager.restores.core.steps import check_runs
+from skep.manager.restores.core.steps import check_holds, check_runs
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.authors import author_of
 from skep.manager.services.previews import find_offers
@@ -64,6 +63,7 @@ def launch(tx: Transaction, restore: Restore, node: str, new_id: Callable[[], st
     if user is not None:
         for part in restore.parts:
             permissions.check_volume(tx, user, get_volume(tx, part))
+            _check_source(tx, part)
         if sum(row.author == restore.author for row in active) >= ACTIVE_LIMIT:
             raise failed_precondition(
                 f"{restore.author} already has {ACTIVE_LIMIT} active restores; wait for one to "
@@ -81,8 +81,7 @@ def launch(tx: Transaction, restore: Restore, node: str, new_id: Callable[[], st
     if restore.target is RestoreTarget.EXISTING:
         trial = Transaction(tx, tx.now_ns)
         restore = outcomes.hold_users(trial, restore)
-        if user is not None:
-            permissions.check_rows(trial, user, holds.held_services(trial, restore.id))
+        check_holds(trial, restore)
         tx.update(restore)
     return restore
 
@@ -102,6 +101,16 @@ def cancel_restore(tx: Transaction, request: CancelRestoreRequest) -> Restore:
     elif request.force:
         outcomes.abandon(tx, restore, "the restore was canceled with --force")
     return find(tx, Restore, restore.id)
+
+
+def _check_source(view: View, part: RestorePart) -> None:
+    """Deny a deployer the backup of a host directory, even if its volume no longer exists."""
+    backup = view.get(Backup, part.backup_id)
+    if backup is not None and find(view, BackupSeries, backup.series_id).is_admin_only:
+        raise denied(
+            f"only admins may read backup {backup.id}, because its volume had a driver or options "
+            "that deployers cannot use"
+        )
 
 
 def _check_request(request: RestoreBackupRequest) -> None:

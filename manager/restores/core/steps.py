@@ -16,12 +16,14 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError
+from skep.manager.authorization.core import permissions
 from skep.manager.backups.core.catalog import mark_damaged
 from skep.manager.resources.core import holds
 from skep.manager.restores.core import outcomes, runs, startup
 from skep.manager.restores.core.outcomes import TEXT_LIMIT, enter, has_displaced_data
 from skep.manager.restores.core.placement import get_volume, place
 from skep.manager.rpc.errors import failed_precondition
+from skep.manager.services.authors import act_for
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -135,6 +137,13 @@ def check_runs(tx: Transaction, restore: Restore, new_id: NewId) -> None:
             runs.start_run(Transaction(tx, tx.now_ns), restore, part, new_id)
 
 
+def check_holds(tx: Transaction, restore: Restore) -> None:
+    """Raise CallError unless a restore's author may now stop the services that it holds."""
+    user = permissions.limited_user(tx, act_for(Transaction(tx, tx.now_ns), restore.author))
+    if user is not None:
+        permissions.check_rows(tx, user, holds.held_services(tx, restore.id))
+
+
 def _wait(tx: Transaction, restore: Restore, message: str) -> None:
     if restore.message != message[:TEXT_LIMIT]:
         tx.update(replace(restore, message=message[:TEXT_LIMIT]))
@@ -181,6 +190,7 @@ def _finish_staging(tx: Transaction, restore: Restore, new_id: NewId) -> None:
             restore = outcomes.hold_users(tx, restore)
             users = startup.list_user_names(tx, restore)
             restore = replace(restore, unconfirmed=tuple(sorted(users)))
+            check_holds(tx, restore)
         enter(tx, restore, RestorePhase.STOPPING)
 
 

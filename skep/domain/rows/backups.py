@@ -175,6 +175,8 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     garbage: tuple[BackupGarbage, ...] = ()
     cleanup_error: str = ""
     """Why `garbage` could not be deleted."""
+    is_admin_only: bool = False
+    """Whether the volume has had a driver or options that only admins may use."""
 
     @property
     def title(self) -> str:

@@ -1,0 +1,97 @@
+"""Backups and restores give deployers no access beyond their own permissions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from skep.domain.rows.backups import BackupSeries
+from skep.domain.rows.restores import Restore
+from skep.domain.rows.users import AuditEntry
+from skep.errors import Code
+from skep.manager.backups.core.coverage import find_tasks
+from skep.manager.backups.core.series import match_copies, sync_volume
+from skep.manager.backups.core.sources import plan_job
+from tests.support.inprocess.shell import Shell
+from tests.support.restores import add_backup
+from tests.unit.cli.test_backup_restore import Nodes, fail, succeed
+from tests.unit.cli.test_backup_restore import nodes as nodes
+
+FILES = """\
+services:
+  app: {image: app, x-engine: docker, volumes: ["data:/data"], x-backup: {stop: true}}
+volumes: {data: %s}
+"""
+READER = """\
+services:
+  app: {image: app, x-engine: docker, volumes: ["data:/data:ro"]}
+volumes: {data: {external: true, name: %s}}
+"""
+HOST_DIRECTORY = "{driver_opts: {type: none, o: bind, device: /srv/private}}"
+
+
+@pytest.fixture(autouse=True)
+def _users(shell: Shell) -> None:
+    options = f"--role deployer --stacks shop --stacks files --file {shell.directory / 'anna'}"
+    succeed(shell, f"user create anna {options}")
+    succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
+
+
+def test_backup_of_a_host_directory_stays_restricted_after_its_removal(shell: Shell) -> None:
+    cluster = shell.cluster
+    sync = partial(sync_volume, volume_name="files_data", new_id=lambda: "new", unscheduled=True)
+    succeed(shell, f"deploy files -c {shell.file(FILES % HOST_DIRECTORY)}")
+    cluster.write(partial(add_backup, name="files_data", backup_id="host"))
+    cluster.write(sync)
+    cluster.act_as("anna")
+    succeed(shell, "stack rm files --volumes -y")
+    assert "only admins" in fail(shell, "backup restore files_data --to files_copy")
+
+    succeed(shell, f"deploy files -c {shell.file(FILES % '{}')}")
+    cluster.write(sync)
+    assert "only admins" in fail(shell, "backup restore files_data -y --backup host")
+    series = [row for row in cluster.all(BackupSeries) if row.volume == "files_data"]
+    assert [row.is_admin_only for row in series] == [True, False]
+
+
+def test_requested_backup_does_not_stop_another_stack(shell: Shell) -> None:
+    succeed(shell, f"deploy files -c {shell.file(FILES % '{}')}")
+    succeed(shell, f"deploy bank -c {shell.file(READER % 'files_data')}")
+    shell.cluster.act_as("anna")
+    assert "of stack 'bank'" in fail(shell, "backup run files_data -d")
+
+
+def test_preview_that_mounts_a_volume_does_not_prevent_its_backup(shell: Shell) -> None:
+    offer = 'x-previews: {allow: ["volume:files_data:ro"]}'
+    shell.cluster.act_as("anna")
+    succeed(shell, f"deploy files -c {shell.file(FILES % '{}' + offer)}")
+    shell.cluster.act_as("olga")
+    succeed(shell, f"deploy files --preview pr-1 -c {shell.file(READER % 'files_data')}")
+    [(copy, _)] = match_copies(shell.cluster.tables, "files_data")
+    assert len(list(find_tasks(shell.cluster.tables, copy))) == 2
+    _, job = plan_job(shell.cluster.tables, copy, "run", lambda node_id: True)
+    assert job.is_confined
+
+
+@pytest.mark.parametrize("change", ["user rm anna", "deploy bank -c {}"])
+def test_restore_is_authorized_again_before_it_stops_services(
+    shell: Shell, nodes: Nodes, change: str
+) -> None:
+    cluster = shell.cluster
+    nodes.failing = {"stage": Code.UNAVAILABLE}
+    cluster.act_as("anna")
+    succeed(shell, "backup restore shop_data -yd")
+    cluster.act_as("olga")
+    succeed(shell, change.format(shell.file(READER % "shop_data")))
+    nodes.failing = {}
+    cluster.wait_until(lambda: cluster.all(Restore)[-1].is_finished)
+    assert "swap" not in nodes.actions
+    assert len(cluster.tasks("shop_db")) == 1
+
+
+def test_audit_log_names_the_restored_volume(shell: Shell) -> None:
+    shell.cluster.act_as("anna")
+    succeed(shell, "backup restore shop_data -d --to shop_copy")
+    entries = shell.cluster.all(AuditEntry)
+    assert {row.subject for row in entries if "RestoreBackup" in row.call} == {"shop_data"}
