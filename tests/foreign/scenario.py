@@ -283,6 +283,29 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
     ]
 
 
+def backups_and_notifications() -> list[dict[str, Any]]:
+    """Return steps for a cluster without backups, and for an unreachable notification channel."""
+    nodes, nothing = {"name": "nodes", "limit_bytes": str(2**30)}, {"ref": "nothing"}
+    return [
+        write("SetBackupDestination", {**nodes, "update": True}, nodes),
+        read("ListBackupDestinations", {}, {"destinations": [nodes]}),
+        read("GetBackupUsage", {}, {}),
+        write("RemoveBackupDestination", nothing, fails="NOT_FOUND"),
+        write("RunBackup", nothing, fails="NOT_FOUND"),
+        read("ListBackups", {}, {}),
+        write("RemoveBackup", nothing, fails="NOT_FOUND"),
+        write("RestoreBackup", {"volume": "nothing"}, fails="NOT_FOUND"),
+        read("ListRestores", {}, {}),
+        write("CancelRestore", nothing, fails="NOT_FOUND"),
+        call("PlanRecovery", nothing, fails="NOT_FOUND"),
+        write("RecoverService", nothing, fails="NOT_FOUND"),
+        write("AddChannel", {"url": "http://127.0.0.1:1/"}, {"id": "webhook"}),
+        read("GetNotifications", {}, {"channels": [{"id": "webhook"}]}),
+        call("TestChannel", nothing, fails="NOT_FOUND"),
+        write("RemoveChannel", {"ref": "webhook"}),
+    ]
+
+
 def users() -> list[dict[str, Any]]:
     """Return steps that manage a user and check the user's permissions."""
     eve = {"name": "eve", "role": "USER_ROLE_VIEWER"}
@@ -376,6 +399,7 @@ def write_scenario(path: Path, cluster: LocalCluster, directory: Path) -> list[s
         *jobs_and_stacks(),
         *networks_and_files(),
         *volumes(directory),
+        *backups_and_notifications(),
         *users(),
         *managers(),
     ]
