@@ -13,8 +13,12 @@ from typing import Any
 
 import pytest
 
+from skep.client.adapters.join import join
 from skep.domain.messages.backups import Repository
+from skep.domain.messages.joining import JoinRequest, JoinToken, parse_token
 from skep.domain.rows.backups import CLUSTER_FILE, BackupCredentials, BackupEndpoint
+from skep.errors import Rejected
+from skep.identity import certificates
 from skep.restic.runner import Restic
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.s3 import S3Server, s3_server
@@ -92,6 +96,8 @@ def lost(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LostCluster]:
             (directory / "key").write_text(old.skep("backup", "key"))
             old.skep("backup", "run", within_s=WITHIN_S)
             task_ids = {str(task.id) for task in old.sdk.tasks.list()}
+            for role in ("worker", "manager"):
+                (directory / role).write_text(old.skep("join-token", role, "-q").strip())
             shutil.copytree(old.identity, directory / "identity")
         yield LostCluster(s3, directory, task_ids)
 
@@ -158,6 +164,7 @@ def test_recovery_survives_the_client_and_the_leader(lost: LostCluster, new: Loc
     check_data(lost, new)
     check_users(lost, new)
     check_pause(new)
+    check_tokens(lost, new)
 
 
 def check_data(lost: LostCluster, new: LocalCluster) -> None:
@@ -182,9 +189,25 @@ def check_users(lost: LostCluster, new: LocalCluster) -> None:
     assert "admin" in new.run("cluster", "resume", "--context=anna").stderr
     client = LocalCluster(new.home)
     client.environ["SKEP_ADDRESS"] = new.sdk.manager_address
+    # Otherwise, the client would reject the server before it presents the old certificate.
+    shutil.copy(Path(new.identity, "ca.pem"), lost.directory / "identity")
+    shutil.copy(Path(new.identity, "identity.json"), lost.directory / "identity")
     for identity, is_valid in ((new.identity, True), (lost.directory / "identity", False)):
         client.environ["SKEP_IDENTITY"] = str(identity)
         assert (client.run("service", "ls").returncode == 0) is is_valid
+
+
+def check_tokens(lost: LostCluster, new: LocalCluster) -> None:
+    host, _, port = new.sdk.manager_address.rpartition(":")
+    key = certificates.public_key(certificates.new_key())
+    request = JoinRequest(public_key=key, name="extra", address=host)
+    current = parse_token(new.skep("join-token", "worker", "-q").strip())
+    for role in ("worker", "manager"):
+        old = parse_token((lost.directory / role).read_text())
+        token = JoinToken(root=current.root, secret=old.secret)
+        with pytest.raises(Rejected, match="no longer accepts this token"):
+            asyncio.run(join(token, host, int(port), request))
+    assert asyncio.run(join(current, host, int(port), request)).node_id
 
 
 def check_pause(new: LocalCluster) -> None:
