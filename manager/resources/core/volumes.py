@@ -329,6 +329,13 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
             f"node {node.name} has only an incomplete copy from a failed move; to salvage its "
             f"files: skep volume backup {row.name} FILE --node {node.name}"
         )
+    waiting = {lost.service_name for lost in row.lost}
+    for at in () if row.is_bind else row.locations:
+        if node and at.node_id == node.id and at.service_name in waiting and not at.is_read_only:
+            raise failed_precondition(
+                f"the files of {row.name} on node {node.name} belong to another replica, "
+                f"{at.service_name}.{at.slot}; select another node"
+            )
     return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))
 
 

@@ -11,12 +11,14 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.backups import Backup, BackupKind
 from skep.domain.rows.objects import OldCopy, Service, Volume
 from skep.domain.rows.restores import Restore, RestorePhase
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
 from skep.manager.resources.core.find import find
+from skep.manager.resources.core.volumes import renew_volume
 from skep.manager.restores import jobs
 from skep.manager.restores.core.lost import restore_lost_volumes
 from skep.manager.store.core.transaction import Transaction
@@ -276,3 +278,12 @@ def test_recover_mentions_the_copy_that_a_move_has_left(shell: Shell) -> None:
     copy = OldCopy(node_id=shell.cluster.node(other).id, engine="docker", moved_at_ns=0)
     shell.cluster.put(get_volume(shell), old_copies=(copy,))
     assert f"node {other} has an old copy of shop_data" in fail(shell, "service recover shop_db")
+
+
+def test_lost_replica_does_not_adopt_the_files_of_another_replica(shell: Shell) -> None:
+    succeed(shell, "service create --name kv --replicas 2 --mount source=kv,target=/data -- serve")
+    alive, dead = (place.node_id for place in get_volume(shell, "kv").locations)
+    succeed(shell, f"node rm --force {dead}")
+    request = RenewVolumeRequest(request_id="renew", ref="kv", node=alive)
+    with pytest.raises(CallError, match="belong to another replica"):
+        shell.cluster.write(partial(renew_volume, request=request))
