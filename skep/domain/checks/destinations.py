@@ -19,6 +19,8 @@ PORT_LIMIT = 65535
 _SERVER = r"(?:[A-Za-z0-9][A-Za-z0-9.-]*|\[[0-9A-Fa-f:]+\])(?::(?P<port>[0-9]{1,5}))?"
 _PATH = r"(?:/\.?[A-Za-z0-9_][A-Za-z0-9_.-]*)+"
 _URL = rf"(?:s3:https?|(?P<sftp>sftp))://{_SERVER}(?(sftp)/?){_PATH}"
+# restic rejects other names, even if the server accepts them.
+_BUCKET = r"(?!.*(?:\.\.|\.-|-\.)|\d+(?:\.\d+){3}$)[A-Za-z0-9].{1,61}[A-Za-z0-9]"
 _USER = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
 HOST_KEY = r"(?:ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp\d{3}) [A-Za-z0-9+/]{32,4096}={0,2}"
 
@@ -69,6 +71,12 @@ def check_endpoint(endpoint: BackupEndpoint) -> None:
                 "/etc/ssh/ssh_host_ed25519_key.pub",
             )
         return
+    if not re.fullmatch(_BUCKET, endpoint.url.split("/")[3]):
+        raise invalid_field(
+            "url",
+            "the bucket name must have 3 to 63 characters, start and end with a letter or digit, "
+            "not contain '..', '.-' or '-.', and not be an IP address",
+        )
     if endpoint.host_key:
         raise invalid_field("host_key", "applies only to SFTP")
     if not re.fullmatch("[A-Za-z0-9_-]{0,64}", endpoint.region):

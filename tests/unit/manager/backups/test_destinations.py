@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NodeId, replace
-from skep.domain.checks.destinations import parse_url
+from skep.domain.checks.destinations import check_endpoint, parse_url
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.destinations import SetBackupDestinationRequest
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
@@ -52,6 +52,13 @@ def store_with(*rows: Object) -> MemoryStore:
 def build(existing: BackupDestination = OFFSITE, **fields: Any) -> BackupDestination:
     request = replace(SetBackupDestinationRequest(request_id="r", name="offsite"), **fields)
     return destinations.build_destination(store_with(existing).tables, request)
+
+
+@pytest.mark.parametrize("name", ["ab", "a" * 64, "_abc", "abc-", "a..b", "a.-b", "192.0.2.1"])
+def test_invalid_bucket_names_are_rejected(name: str) -> None:
+    check_endpoint(BackupEndpoint(url=f"s3:https://host/My_bucket.1/{name}"))
+    with pytest.raises(Rejected, match="bucket name"):
+        check_endpoint(BackupEndpoint(url=f"s3:https://host/{name}/prefix"))
 
 
 def test_urls_are_normalized() -> None:
