@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 
 from skep.domain.rows.notifications import HEARTBEAT, Incident, Notification, NotificationChannel
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Retryable
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.notifications.core import infrastructure, outbox
@@ -41,7 +43,7 @@ Send = Callable[[NotificationChannel, Notification | None], Awaitable[str]]
 class Notifier(Reconciler):
     """Turns changed conditions into notifications, and delivers them to each channel in order."""
 
-    kinds = frozenset((NotificationChannel, Notification))
+    kinds = frozenset((NotificationChannel, Notification, Stack, Service))
 
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
@@ -66,8 +68,16 @@ class Notifier(Reconciler):
         return _MONITOR, _DELIVER
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the key that starts deliveries."""
-        return (_DELIVER,)
+        """Return the key that starts deliveries, or record a failed release.
+
+        The next deploy may overwrite the failure before the next periodic pass.
+        """
+        view, row = self.store.tables, change.row
+        if not isinstance(row, Stack | Service):
+            return (_DELIVER,)
+        if event := Workloads(view, self.env.wall()).observe_release(row):
+            self._debouncer.record_event(self.env.now(), event, view.get(Incident, event.key))
+        return ()
 
     async def stopped(self) -> None:
         """Cancel all deliveries. The next leader repeats them."""

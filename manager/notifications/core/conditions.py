@@ -57,6 +57,11 @@ class Debouncer:
         self._suppressed_until: dict[str, float] = {}
         self._next_message_at = float("-inf")
 
+    def record_event(self, now: float, event: Condition, incident: Incident | None) -> None:
+        """Record a failure that has no delay, and may be over before the next `select_due`."""
+        if event.state is State.FAILING and _is_change(event, incident):
+            self._changes[event.key] = now, event
+
     def select_due(
         self, now: float, conditions: Iterable[Condition], incidents: Mapping[str, Incident]
     ) -> list[Condition]:

@@ -25,6 +25,8 @@ FAILURE_DELAY_S = 30.0
 ROLLOUT_DELAY_S = 120.0
 # For tasks that are starting without errors, which may include pulling an image.
 STARTUP_DELAY_S = 300.0
+# A backup, restore or move that stops a service for longer than this may be stuck.
+HOLD_LIMIT_S = 1800.0
 
 
 def is_node_down(view: View, node_id: str | None) -> bool:
@@ -44,13 +46,11 @@ class Workloads:
     def observe(self) -> Iterator[Condition]:
         """Yield all conditions. The view may change between two of them."""
         for stack in tuple(self._view.all(Stack)):
-            if stack.expires_at_ns is None and not stack.is_removing:
+            if _is_monitored(stack):
                 yield self._check_release(stack)
         for service in tuple(self._view.all(Service)):
             owner = self._view.get(Stack, service.stack_id or "")
-            if owner is not None and (owner.expires_at_ns is not None or owner.is_removing):
-                continue
-            if service.is_removing or service.is_stopped or service.one_off is not None:
+            if not _is_monitored(owner, service):
                 continue
             if service.spec.schedule is not None:
                 yield self._check_job(service, owner)
@@ -58,6 +58,14 @@ class Workloads:
                 yield self._check_update(service, owner)
                 if service.spec.replicas or not service.spec.mode.is_counted:
                     yield self._check_service(service, owner)
+
+    def observe_release(self, row: Stack | Service) -> Condition | None:
+        """Return the condition of a row's latest release, or None if it is not monitored."""
+        if isinstance(row, Stack):
+            return self._check_release(row) if _is_monitored(row) else None
+        owner = self._view.get(Stack, row.stack_id or "")
+        is_monitored = _is_monitored(owner, row) and not row.spec.mode.is_job
+        return self._check_update(row, owner) if is_monitored else None
 
     def _describe(self, service: Service) -> partial[list[str]]:
         return partial(describe_service, self._view, service, self._now_ns)
@@ -113,6 +121,11 @@ class Workloads:
         is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
         if is_up and not is_looping:
             return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")
+        for hold in service.holds:
+            is_overdue = self._now_ns - hold.changed_at_ns > HOLD_LIMIT_S * SECOND_NS
+            if is_overdue and not is_up and not self._is_stranded(service):
+                title = f"Service {service.name} is still stopped: {hold.reason}"
+                return Condition(key, State.FAILING, title, self._describe(service))
         if self._is_failure_expected(service, stack):
             return Condition(key, State.SUPPRESSED)
         slots = slots_of(tasks, service.task_revision).values()
@@ -164,6 +177,14 @@ class Workloads:
             or task.status.state in FAILURES
             or self._now_ns - task.created_at_ns > STARTUP_DELAY_S * SECOND_NS
         )
+
+
+def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:
+    if stack is not None and (stack.expires_at_ns is not None or stack.is_removing):
+        return False
+    if service is None:
+        return True
+    return not (service.is_removing or service.is_stopped) and service.one_off is None
 
 
 def _is_reported_with_stack(started_at_ns: int, stack: Stack) -> bool:

@@ -11,6 +11,8 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.storage import SecretSpec
 from skep.identity.certificates import new_root
+from skep.manager.notifications import actor
+from skep.manager.notifications.core import workloads
 from skep.manager.resources.core import holds
 from tests.support.inbox import Inbox
 from tests.support.inprocess.agents import Behavior, Exit, Hold, Reject
@@ -112,6 +114,29 @@ def test_deliberate_stops_are_not_outages(shell: Shell, inbox: Inbox) -> None:
     expect(shell, inbox, 320)
     cluster.write(lambda tx: holds.finish(tx, "op"))
     expect(shell, inbox, 20)
+
+
+def test_stuck_operation(shell: Shell, inbox: Inbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workloads, "HOLD_LIMIT_S", 10.0)
+    shell.skep("service create --name db -- serve")
+    held = shell.cluster.service("db")
+    shell.cluster.write(lambda tx: holds.hold_services(tx, [held.id], "op", "restoring"))
+    expect(shell, inbox, 150, "Service db is still stopped: restoring")
+    shell.cluster.write(lambda tx: holds.finish(tx, "op"))
+    expect(shell, inbox, 30, "Service db has recovered")
+
+
+def test_failed_release_between_two_passes(
+    shell: Shell, inbox: Inbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy(shell)
+    for name in ("PERIOD_S", "MAX_PERIOD_S"):
+        monkeypatch.setattr(actor, name, 120.0)
+    expect(shell, inbox, 5)
+    shell.cluster.agents.script(None, Exit(3, error="canary"), command="v2")
+    assert deploy(shell, "v2") != 0
+    assert deploy(shell, "v3") == 0
+    expect(shell, inbox, 120, "Release of stack shop failed and was rolled back")
 
 
 def test_each_failed_release_is_one_message(shell: Shell, inbox: Inbox) -> None:
