@@ -120,6 +120,9 @@ async def find_damage(
         return 0
     try:
         listed = set(await backend.list_snapshots(location))
+        if any(row.snapshot_id not in listed for row in backups):
+            await context.commit(lambda tx: catalog.drop_stale(tx, series_id, location, listed))
+            backups = [row for row in backups if context.view.get(Backup, row.id)]
         intact = listed if not read_data or await backend.is_intact(location) else set()
     except RepositoryDamaged:
         intact = set()

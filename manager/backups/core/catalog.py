@@ -6,7 +6,7 @@ snapshot is deleted too, it is listed in `BackupSeries.garbage`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.backups import (
@@ -17,6 +17,7 @@ from skep.domain.rows.backups import (
     RepositoryLocation,
 )
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.recovery import RECOVERY_ID, Recovery
 from skep.domain.rows.restores import Restore
 from skep.manager.backups.core.retention import select_retained
 from skep.manager.backups.core.settings import get_settings
@@ -81,6 +82,25 @@ def remove(tx: Transaction, backup: Backup) -> None:
     tx.remove(Backup, backup.id)
     snapshot_ids = (backup.snapshot_id, *backup.image_snapshot_ids)
     add_garbage(tx, backup.series_id, backup.repository, snapshot_ids)
+
+
+def drop_stale(
+    tx: Transaction, series_id: str, location: RepositoryLocation, snapshot_ids: Collection[str]
+) -> None:
+    """After a recovery, drop the backups that the old cluster deleted after saving its catalog.
+
+    `snapshot_ids` lists the repository. A missing snapshot still counts as damage if retention
+    cannot explain it, or once this cluster has made a backup in the repository.
+    """
+    recovery = tx.get(Recovery, RECOVERY_ID)
+    if recovery is None or not snapshot_ids:
+        return
+    backups = [row for row in list_backups(tx, series_id) if row.repository == location]
+    if all(row.created_at_ns < recovery.created_at_ns for row in backups):
+        in_use = list_in_use(tx)
+        for row in backups:
+            if not (row.snapshot_id in snapshot_ids or row.is_pinned or row.id in in_use):
+                tx.remove(Backup, row.id)
 
 
 def add_garbage(

@@ -90,6 +90,7 @@ def build_database(
     new.put(
         Recovery(
             id=RECOVERY_ID,
+            created_at_ns=now_ns,
             repository=RepositoryLocation(destination=backup.destination.id, path=backup.path),
             node_count=backup.node_count,
             node_labels=tuple(labels),

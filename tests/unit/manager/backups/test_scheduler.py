@@ -23,6 +23,7 @@ from skep.domain.rows.objects import (
     Volume,
     VolumeLocation,
 )
+from skep.domain.rows.recovery import RECOVERY_ID, Recovery
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User, UserRole
@@ -276,6 +277,18 @@ async def test_damage_is_reported_and_starts_a_new_repository(leader: Leader) ->
     leader.snapshots.clear()
     await leader.back_up()
     assert [row.is_damaged for row in leader.backups] == [False, True, False]
+
+
+@with_leader
+async def test_backup_that_expired_before_a_recovery_is_not_damage(leader: Leader) -> None:
+    await leader.back_up(2)
+    location = leader.backups[0].repository
+    await leader.put(Recovery(id=RECOVERY_ID, repository=location, node_count=1))
+    for is_damage in (False, True):
+        del leader.snapshots[leader.backups[0].snapshot_id]
+        await leader.back_up()
+        assert leader.health.is_failed is is_damage
+        assert (leader.backups[-1].repository != location) is is_damage
 
 
 @with_leader

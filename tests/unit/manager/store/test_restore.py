@@ -11,6 +11,7 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, ServiceId, TaskId, VolumeId
 from skep.domain.rows.authority import Certificate
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import (
     LAST_TASK_USER,
     TASK_UIDS,
@@ -26,6 +27,7 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.raft.offline import bootstrap
+from skep.manager.services.pause import is_cluster_paused
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.restore import build_restored_database
 from skep.manager.store.core.snapshot import snapshot_chunks
@@ -62,6 +64,12 @@ def test_objects_tied_to_old_machines_are_dropped() -> None:
     assert [service.name for service in new.tables.all(Service)] == ["web"]
     assert [*new.tables.all(Node), *new.tables.all(Task), *new.tables.all(Certificate)] == []
     assert [*new.tables.all(Volume)] == [Volume(id=VolumeId("v1"), name="data")]
+
+
+def test_cluster_with_only_a_notification_channel_is_paused() -> None:
+    old = backup_database()
+    old.tables.put(NotificationChannel(id="ops", kind="webhook"))
+    assert is_cluster_paused(build_restored_database(old, ClusterId("new"), 64, 9).tables)
 
 
 def test_new_stacks_do_not_reuse_uids_allocated_after_the_backup() -> None:
