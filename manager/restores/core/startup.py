@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from skep.domain.base import SECOND_NS, NodeId
+from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.problems import Phase
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
 from skep.manager.resources.core import holds
+from skep.manager.resources.core.status import service_view
 from skep.manager.resources.core.volumes import volume_views
 from skep.manager.restores.core.placement import get_volume
 from skep.manager.rpc.errors import failed_precondition
@@ -30,6 +32,18 @@ def list_user_names(view: View, restore: Restore) -> set[str]:
     volume = get_volume(view, restore.parts[0])
     tasks = holds.find_users(view, volume, get_held_node(volume, restore))
     return {task.service_name for task in tasks if task.is_wanted}.intersection(restore.services)
+
+
+def list_failed_names(view: View, restore: Restore) -> set[str]:
+    """Return the volume's services that have failed and are no longer being restarted."""
+    (volume,) = volume_views(view, [get_volume(view, restore.parts[0])])
+    services = filter(None, (view.named(Service, name) for name in volume.services))
+    statuses = (service_view(view, replace(service, holds=())) for service in services)
+    return {
+        status.service.name
+        for status in statuses
+        if status.phase is Phase.GAVE_UP and status.problems
+    }
 
 
 def find_starting_service(view: View, restore: Restore, now_ns: int) -> str:

@@ -287,3 +287,13 @@ def test_lost_replica_does_not_adopt_the_files_of_another_replica(shell: Shell) 
     request = RenewVolumeRequest(request_id="renew", ref="kv", node=alive)
     with pytest.raises(CallError, match="belong to another replica"):
         shell.cluster.write(partial(renew_volume, request=request))
+
+
+def test_previous_files_are_kept_if_the_service_has_given_up(shell: Shell, nodes: Nodes) -> None:
+    shell.cluster.agents.script("reader", Exit(1))
+    flags = "--name reader --restart-condition none --mount source=shop_data,target=/srv/data"
+    succeed(shell, f"service create -d {flags} -- serve")
+    shell.cluster.wait_until(lambda: any(t.is_terminal for t in shell.cluster.tasks("reader")))
+    succeed(shell, "backup restore shop_data -yd")
+    wait_for(shell, RestorePhase.COMPLETED)
+    assert nodes.keeps_previous
