@@ -193,6 +193,8 @@ def test_machines_join_renew_and_leave(tmp_path: Path) -> None:
         check_node_removal(first, second)
         join(first, third, "worker")
         check_leave_protects_only_volume_copy(first, third, f"/srv/{tmp_path.name}")
+        # A stopped agent does not renew the certificate that `leave` needs.
+        eventually(lambda: expiry(third) / 1e9 - time.time() > 0.8 * LIFE_S, SOON_S, "a renewal")
         third.stop()
         assert "left the cluster" in third.skep("leave", "--force")
         assert "is not part of a cluster" in third.skep("leave")
