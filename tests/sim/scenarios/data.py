@@ -14,6 +14,7 @@ from skep.client.errors import ClientError
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import ResolveImage
+from skep.domain.rows.objects import Task
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Placement, StackSpec
 from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
@@ -146,5 +147,11 @@ async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
             await asyncio.sleep(1.0)
             if all_converged(cluster):
                 return
+    # After a crash loop, a task must stay healthy for a period that can outlast the attempts above.
+    tasks = [task for task in read_tables(cluster).all(Task) if task.status.is_available]
+    if period_ns := max((task.steady_after_ns for task in tasks), default=0):
+        await asyncio.sleep(period_ns / SECOND_NS)
+        if not errors and all_converged(cluster):
+            return
     problems = (*errors, *describe_services(read_tables(cluster)))
     raise Violation(f"not converged: {'; '.join(problems)}")
