@@ -49,7 +49,7 @@ def check_compatible(tx: Transaction) -> None:
             Code.FAILED_PRECONDITION,
             "backups, restores, volume moves and notifications require all managers to be "
             "upgraded; finish the upgrade, and start or remove any manager that is down "
-            "(skep manager ls)",
+            "(skep cluster status)",
         )
 
 
