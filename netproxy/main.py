@@ -224,6 +224,7 @@ def _connect_checks(network: NodeNetwork, host: Host | None, on_change: Callable
     if host is not None:
         host.on_changed = network.checks.request_check
         network.find_warnings = host.warnings
+        network.on_lost_nodes = host.set_lost_nodes
 
 
 def _add_handlers(

@@ -138,6 +138,7 @@ class NodeNetwork:
         self.find_warnings: Callable[[], Awaitable[tuple[str, ...]]] | None = None
         self.run_exchange: Callable[[ProbeExchange], Awaitable[ExchangeResult | None]] | None = None
         self.on_router_files: Callable[[RouterFiles], None] = lambda files: None
+        self.on_lost_nodes: Callable[[Collection[NodeId]], None] = lambda node_ids: None
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Apply a snapshot to the data plane and DNS, with the guarantees of `Dataplane.apply`."""
@@ -195,6 +196,8 @@ class NodeNetwork:
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         self.dead_nodes.report(node_ids)
         self.paths.set_lost_nodes(node_ids)
+        if node_ids is not None:
+            self.on_lost_nodes(node_ids)
 
     def route(self, files: RouterFiles) -> None:
         self.on_router_files(files)

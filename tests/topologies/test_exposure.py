@@ -127,7 +127,8 @@ def test_upgrade_keeps_the_path_from_an_unreported_address(
     topology: Topology, tmp_path: Path
 ) -> None:
     m1, w1, client = topology.add_server("m1"), topology.add_server("w1"), topology.client
-    m1.python = w1.python = install_previous_release(tmp_path / "release")
+    dead = topology.add_server("w2")
+    m1.python = w1.python = dead.python = install_previous_release(tmp_path / "release")
     w1.configure(f"ip address add {INTERNET}.51/24 dev eth0")
     send_from(w1, f"{INTERNET}.51")
     m1.skep("init")
@@ -135,6 +136,9 @@ def test_upgrade_keeps_the_path_from_an_unreported_address(
     m1.deploy("app", {"services": {"web": peer_service()}})
     packet = encapsulate(m1, "skep-ing", INGRESS_VNI)
     assert is_delivered(client, m1, packet)
+    # This node can never be verified.
+    dead.join(m1)
+    dead.power_off()
 
     m1.python = sys.executable
     m1.shell("systemctl restart skep-netproxy skep-manager skep-agent")

@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import logging
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Executor
 from functools import partial
 from ipaddress import IPv4Address
@@ -75,6 +75,7 @@ class Host:
         self._plan = KernelPlan()
         self._nodes: Mapping[NodeId, NodeEntry] = {}
         self._protected: tuple[frozenset[int], Mapping[NodeId, NodeEntry]] | None = None
+        self._lost: frozenset[NodeId] = frozenset()
         self._has_drift = False
         self.on_changed: Callable[[], None] = lambda: None
 
@@ -93,6 +94,10 @@ class Host:
         )
         self._protected = None if problems else (vnis, nodes)
         return problems
+
+    def set_lost_nodes(self, node_ids: Collection[NodeId]) -> None:
+        """Set the nodes that the managers have lost. The filter follows within a second."""
+        self._lost = frozenset(node_ids)
 
     async def differences(self) -> tuple[str, ...]:
         """Describe what has changed on the host. Raises OSError or NftFailed."""
@@ -146,6 +151,7 @@ class Host:
 
     def _step(self, now: float) -> bool:
         """Advance the challenges, and return whether forwarding and the tables are in place."""
+        self._filter.set_lost(self._lost)
         self._filter.step(now)
         if not self._plan.ingress_address:
             return True

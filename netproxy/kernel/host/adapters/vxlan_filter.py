@@ -8,6 +8,7 @@ import secrets
 import socket
 from collections.abc import Collection
 
+from skep.domain.base import NodeId
 from skep.domain.messages.endpoints import NodeEntry
 from skep.netproxy.kernel.host.core import vxlan_table
 from skep.netproxy.kernel.host.core.senders import Senders
@@ -40,6 +41,7 @@ class FilterManager:
         self._senders = Senders(verified, is_upgrade=has_networks and listing is None)
         self._is_inherited = listing is not None
         self._vnis: frozenset[int] = frozenset()
+        self._lost: frozenset[NodeId] = frozenset()
         self._current: VxlanFilter | None = None
         self._challenged: list[str] = []
         self.rejected = 0
@@ -69,6 +71,13 @@ class FilterManager:
             self.forget()
         self._vnis, self._is_inherited = vnis, False
         self._write()
+
+    def set_lost(self, node_ids: frozenset[NodeId]) -> None:
+        """Set the nodes that the managers have lost, which do not keep the filter open."""
+        if node_ids != self._lost:
+            self._senders.set_lost(node_ids)
+            self._write()
+            self._lost = node_ids
 
     def step(self, now: float) -> None:
         """Evaluate the previous challenges, and send the challenges that are due."""

@@ -6,15 +6,16 @@ therefore also verified with a challenge. This is a ping over the ingress networ
 token, which only that node receives. The address that the token returns from is accepted.
 
 The filter stays open while closing it could cut a path: until every node of Skep 0.2.0 has been
-verified and, after an upgrade, until every node has responded or missed two challenges.
+verified or is lost and, after an upgrade, until every node has responded or missed two challenges.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 
+from skep.domain.base import NodeId
 from skep.domain.messages.endpoints import NodeEntry
 from skep.netproxy.kernel.links.core.names import is_address
 
@@ -48,6 +49,7 @@ class Senders:
         self._is_upgrade = is_upgrade
         self._nodes: dict[str, NodeEntry] = {}
         self._pending: dict[str, _Pending] = {}
+        self._lost: Set[NodeId] = frozenset()
         self._recheck_at = -math.inf
         self._is_recheck_requested = False
 
@@ -65,6 +67,13 @@ class Senders:
         self._pending = {key: state for key, state in self._pending.items() if key in self._nodes}
         self._is_upgrade = self._is_upgrade and bool(self._pending)
 
+    def set_lost(self, node_ids: Set[NodeId]) -> None:
+        """Set the nodes that the managers have lost. Nodes that return are challenged again."""
+        returned, self._lost = self._lost - node_ids, node_ids
+        if returned:
+            keys = (key for key, node in self._nodes.items() if node.node_id in returned)
+            self._pending.update(dict.fromkeys(keys, _Pending()))
+
     def addresses(self) -> frozenset[str]:
         """Return the source addresses to accept."""
         reported = (ip for n in self._nodes.values() for ip in (n.address, *n.other_addresses))
@@ -74,13 +83,14 @@ class Senders:
         """Return why packets from every address must still be accepted, or ""."""
         if self._is_upgrade:
             return "the other nodes' addresses are being verified"
-        names = sorted(n.name for key, n in self._nodes.items() if self._is_unknown(key))
+        unknown = (node for key, node in self._nodes.items() if self._is_unknown(key))
+        names = sorted(node.name for node in unknown if node.node_id not in self._lost)
         if not names:
             return ""
         listed = ", ".join(names[:NAMES_SHOWN]) + (" and others" * (len(names) > NAMES_SHOWN))
         return (
             f"the addresses of {listed} are unknown, and pings over the ingress network get no "
-            "response; upgrade all nodes, and remove any node that no longer exists"
+            "response; upgrade these nodes"
         )
 
     def request_recheck(self) -> None:

@@ -59,6 +59,17 @@ def test_filter_is_open_until_an_old_node_has_been_verified() -> None:
     assert "203.0.113.9" in restarted.addresses()
 
 
+def test_lost_old_node_keeps_the_filter_open_only_after_it_returns() -> None:
+    senders, old = Senders({}, is_upgrade=False), node(2, is_old=True)
+    senders.set_nodes([old])
+    senders.set_lost({old.node_id})
+    miss_challenges(senders, range(100))
+    assert not senders.open_reason()
+    senders.set_lost(set())
+    assert senders.open_reason()
+    assert senders.select_due(100) == [old.ingress_address]
+
+
 def test_upgrade_challenges_every_node_before_the_filter_closes() -> None:
     senders = Senders({}, is_upgrade=True)
     senders.set_nodes(node(number) for number in range(2, ROUND_LIMIT + 3))
