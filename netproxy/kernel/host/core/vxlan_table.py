@@ -8,6 +8,7 @@ these networks, because their devices have IPv4 addresses.
 A task can forge a node's address. Its packets are therefore identified by their interface, and are
 dropped on its own node, wherever they are addressed. Other containers and virtual machines on a
 node would get its address by masquerading, so their packets to other nodes are dropped there too.
+On a container engine's bridges, the source address must also pass a reverse path check.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ _VNI = "@th,96,24"
 # A challenge's token follows the UDP, VXLAN, Ethernet, IPv4 and ICMP headers.
 _TOKEN_OFFSET = 8 + 8 + 14 + 20 + 8
 _ECHO_REQUEST = 8
+# Other interfaces may connect nodes with asymmetric routes, which fail a reverse path check.
+_ENGINE_BRIDGES = ("docker*", "br-*", "podman*")
 
 _BODY = f"""\
   counter {REJECTED} {{ }}
@@ -56,6 +59,10 @@ class VxlanFilter:
         """Return the rules of each chain except `challenges`."""
         port = f"udp dport {self.port}"
         from_task = [f'iifname "{name}" goto from_task' for name in (HOST_GATEWAY, HOST_INGRESS)]
+        from_task += (
+            f'iifname "{name}" fib saddr . iif oif missing goto from_task'
+            for name in _ENGINE_BRIDGES
+        )
         vnis = ", ".join(map(str, sorted(self.vnis)))
         reject = f"ip saddr != @nodes {_VNI} {{ {vnis} }} counter name {REJECTED} drop"
         guests = [] if self.is_open else ["ip saddr != @nodes ip daddr @nodes goto from_task"]
