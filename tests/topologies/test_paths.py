@@ -134,6 +134,8 @@ def test_lowering_the_mtu_repairs_a_narrow_path(topology: Topology) -> None:
         return doctor.returncode == 0 and "use the same MTU" in doctor.stdout + doctor.stderr
 
     eventually(warns, WITHIN_S)
+    eventually(lambda: list_backends(topology, (w1,)) == {"m1", "w1"}, WITHIN_S)
+    eventually(lambda: list_backends(topology, (m1,)) == {"m1", "w1"}, WITHIN_S)
     m1.configure("ip link set eth0 mtu 1400")
     eventually(lambda: m1.run("network", "doctor").returncode == 0, WITHIN_S)
     eventually(lambda: list_backends(topology, (w1,)) == {"m1", "w1"}, WITHIN_S)

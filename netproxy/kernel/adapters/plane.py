@@ -452,6 +452,7 @@ class KernelPlane:
                 untracked=self._config.overlay_ports(encrypted=plan.tunnel is not None),
             ),
             nodes=plan.sources,
+            mtus=plan.narrow_mtus,
             tasks=ingress_links(tasks.values(), plan.ingress_address),
         )
 

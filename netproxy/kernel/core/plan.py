@@ -21,6 +21,7 @@ from skep.netproxy.kernel.core.subnets import address_offset, common_prefix
 from skep.netproxy.kernel.ingress.core.return_routes import NODE_NUMBER_LIMIT, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.links.core.names import is_address
+from skep.netproxy.kernel.links.core.overlay_plan import VXLAN_OVERHEAD
 from skep.netproxy.kernel.links.core.overlays import Peer
 from skep.netproxy.kernel.vips.core.scopes import VipKey
 from skep.netproxy.kernel.wireguard.core import Tunnel, TunnelPeer, parse_key
@@ -34,6 +35,8 @@ ANY_HOST = "0.0.0.0"
 ANY_HOST_6 = "::"
 # Maximum number of characters of an invalid address to include in a message.
 ADDRESS_SHOWN = 40
+# Every IPv4 host accepts packets of this size (RFC 791). Nodes report their MTUs themselves.
+MIN_MTU = 576
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,8 @@ class KernelPlan:
     """The service name for each virtual IP, used to label counters."""
     mesh_paths: Mapping[NodeId, MeshPath] = field(default_factory=dict)
     """In a mesh, the path to every other node that has a WireGuard key."""
+    narrow_mtus: Mapping[str, int] = field(default_factory=dict)
+    """The ingress network's MTU on the nodes where it is lower than here, by ingress address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +92,7 @@ class _NodesPlan:
     mesh_paths: Mapping[NodeId, MeshPath]
     tunnel_problems: tuple[str, ...]
     problems: tuple[str, ...]
+    narrow_mtus: Mapping[str, int]
 
 
 class Planner:
@@ -187,6 +193,7 @@ class Planner:
             problems=problems,
             vip_names=self._vip_names,
             mesh_paths=nodes.mesh_paths,
+            narrow_mtus=nodes.narrow_mtus,
         )
 
     def _all_vips(self) -> Mapping[VipKey, tuple[str, ...]]:
@@ -238,7 +245,8 @@ class Planner:
                 "cannot route replies through some nodes: their ingress addresses are out of range",
             )
         prefix_length = common_prefix(ingress) if ingress is not None else 0
-        return _NodesPlan(routable, *self._tunnel(address, prefix_length), problems)
+        mtus = _narrow_mtus(self._nodes.get(self._node_id), self._nodes.values())
+        return _NodesPlan(routable, *self._tunnel(address, prefix_length), problems, mtus)
 
     def _tunnel(
         self, address: str, prefix_length: int
@@ -346,3 +354,14 @@ def _sources(ingress: NetworkEntry | None, nodes: Iterable[NodeEntry]) -> Iterat
                 yield SourceRoute(
                     address_offset(ingress, node.ingress_address), node.ingress_address
                 )
+
+
+def _narrow_mtus(own: NodeEntry | None, nodes: Iterable[NodeEntry]) -> dict[str, int]:
+    """Return `KernelPlan.narrow_mtus`. All nodes of a mesh use the same MTU."""
+    if own is None or own.mesh is not None:
+        return {}
+    return {
+        node.ingress_address: node.mtu - VXLAN_OVERHEAD
+        for node in nodes
+        if MIN_MTU <= node.mtu < own.mtu
+    }

@@ -13,6 +13,8 @@ from skep.netproxy.kernel.nft.core.reader import items_of
 
 GUIDE = "see docs/firewalls.md"
 CLASHES_SHOWN = 3
+# The headers of VXLAN, and of IPv4 and UDP inside it.
+UDP_OVERHEAD = 50 + 20 + 8
 CONNTRACK_FULL_FRACTION = 0.9
 _PRIVATE = tuple(
     map(
@@ -60,14 +62,15 @@ def describe_exposure(address: str) -> Iterator[str]:
 def describe_mtus(own: NodeEntry, nodes: Iterable[NodeEntry]) -> Iterator[str]:
     """Yield a warning if another node sends larger overlay packets than this node's link carries.
 
-    Probes do not reveal this, because they use the lower MTU, as TCP between two tasks does.
+    Probes do not reveal this, because they use the lower MTU, as TCP does.
     """
     larger = sorted((node.name, node.mtu) for node in nodes if node.mtu > own.mtu)
     if larger and own.mtu and own.mesh is None:
         name, mtu = larger[0]
         yield (
-            f"this node's interface has MTU {own.mtu}, but that of {name} has {mtu}, so large "
-            "responses through this node's published ports can hang; use the same MTU on all nodes"
+            f"this node's interface has MTU {own.mtu}, but that of {name} has {mtu}, so UDP "
+            f"datagrams over {own.mtu - UDP_OVERHEAD} bytes to this node's tasks can be lost; "
+            "use the same MTU on all nodes"
         )
 
 

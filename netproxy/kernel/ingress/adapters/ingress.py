@@ -44,6 +44,8 @@ class DesiredIngress:
     """The ingress nodes, through which clients can connect."""
     tasks: Mapping[str, IngressLink] = field(default_factory=dict)
     """The ingress link of each local task that serves published ports, by namespace path."""
+    mtus: Mapping[str, int] = field(default_factory=dict)
+    """See `KernelPlan.narrow_mtus`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,7 @@ class _DesiredTask:
     link: IngressLink
     nodes: frozenset[SourceRoute]
     udp_ports: frozenset[int]
+    mtus: Mapping[str, int]
 
 
 @dataclass(frozen=True)
@@ -151,7 +154,8 @@ class Ingress:
         udp_ports = [port for port in desired.ports if port.protocol == "udp"]
         for task, link in desired.tasks.items():
             return_routes.check_link(link)
-            desired_task = _DesiredTask(link, nodes, table.udp_targets(udp_ports, link.address))
+            udp_targets = table.udp_targets(udp_ports, link.address)
+            desired_task = _DesiredTask(link, nodes, udp_targets, desired.mtus)
             jobs[task] = partial(self._apply_task, task, desired_task)
         problems = attempt(ALL_PORTS, partial(self._open_return_path, desired.tasks))
         if self._use_fastpath and not desired.tasks.keys() <= set(self._tasks.names()):
@@ -345,7 +349,7 @@ class Ingress:
             sysctl("ipv4/tcp_fwmark_accept", 1)
             observed = self._read_rules(interface)
         change = routes.add_routing(
-            return_routes.routing_of(desired.link, desired.nodes, desired.udp_ports)
+            return_routes.routing_of(desired.link, desired.nodes, desired.udp_ports, desired.mtus)
         )
         if self._uses_bpf_return_path(interface):
             self._return_path.attach(interface)

@@ -14,6 +14,7 @@ from skep.netproxy.kernel.ingress.core.return_routes import (
     NO_ROUTING,
     ROUTE_PROTOCOL,
     RULE_PRIORITIES,
+    Gateway,
     Routing,
     Rule,
     changes,
@@ -62,7 +63,9 @@ def _routing(links: Any) -> Routing:
         and rule.get_attr("FRA_PRIORITY") in RULE_PRIORITIES
     )
     gateways = {
-        int(route.get_attr("RTA_TABLE")): str(route.get_attr("RTA_GATEWAY"))
+        int(route.get_attr("RTA_TABLE")): Gateway(
+            str(route.get_attr("RTA_GATEWAY")), route.get_nested("RTA_METRICS", "RTAX_MTU") or 0
+        )
         for route in links.get_routes(family=_AF_INET, proto=ROUTE_PROTOCOL)
         if route["proto"] == ROUTE_PROTOCOL
     }
@@ -106,11 +109,13 @@ def _rule(links: Any, command: str, rule: Rule) -> None:
         raise OSError(error.code, f"failed to {command} routing rule {rule}: {error}") from None
 
 
-def _route(links: Any, command: str, table: int, gateway: str | None = None) -> None:
-    fields = {} if gateway is None else {"gateway": gateway}
+def _route(links: Any, command: str, table: int, gateway: Gateway | None = None) -> None:
+    fields: dict[str, Any] = {} if gateway is None else {"gateway": gateway.address}
+    if gateway is not None and gateway.mtu:
+        fields["metrics"] = {"mtu": gateway.mtu}
     try:
         links.route(command, dst="0.0.0.0/0", table=table, proto=ROUTE_PROTOCOL, **fields)
     except NetlinkError as error:
         raise OSError(
-            error.code, f"failed to {command} route via {gateway} in table {table}: {error}"
+            error.code, f"failed to {command} the route in table {table}: {error}"
         ) from None

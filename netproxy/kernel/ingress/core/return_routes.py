@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from skep.errors import Rejected
 from skep.netproxy.kernel.links.core.names import address_of, check_address, mac_of
@@ -200,20 +201,32 @@ class Rule:
     has_no_default: bool = False
 
 
+class Gateway(NamedTuple):
+    """The default route of a table. An `mtu` of 0 means that of the interface."""
+
+    address: str
+    mtu: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Routing:
     """Routing rules, and the default gateway of each routing table."""
 
     rules: frozenset[Rule]
-    gateways: Mapping[int, str]
+    gateways: Mapping[int, Gateway]
 
 
 def routing_of(
-    link: IngressLink, routes: Iterable[SourceRoute], udp_ports: Iterable[int]
+    link: IngressLink,
+    routes: Iterable[SourceRoute],
+    udp_ports: Iterable[int],
+    mtus: Mapping[str, int],
 ) -> Routing:
     """Return a task's policy routing rules and routes for the given ingress nodes.
 
-    `udp_ports` are the target ports of the task's published UDP ports.
+    `udp_ports` are the target ports of the task's published UDP ports. `mtus` has the MTUs of the
+    nodes that cannot receive the task's full-size packets, by ingress address. TCP cannot discover
+    them, because the client announces its own segment size, and bridges drop packets silently.
     """
     nodes = list(routes)
     rules = {Rule(route.table, route.table, mark=route.number) for route in nodes}
@@ -221,8 +234,8 @@ def routing_of(
     rules.add(Rule(SOURCE_PRIORITY, OWN_TABLE, source=link.address))
     for port in udp_ports:
         rules.add(Rule(UDP_PRIORITY, OWN_TABLE, udp_port=port, is_sourceless=True))
-    gateways = {route.table: route.address for route in nodes}
-    return Routing(frozenset(rules), {OWN_TABLE: link.gateway, **gateways})
+    gateways = {route.table: Gateway(route.address, mtus.get(route.address, 0)) for route in nodes}
+    return Routing(frozenset(rules), {OWN_TABLE: Gateway(link.gateway), **gateways})
 
 
 NO_ROUTING = Routing(frozenset(), {})

@@ -41,8 +41,12 @@ add element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 : 7 }
 
 
 def test_task_routing_has_a_table_and_rule_per_node() -> None:
-    routing = routing_of(LINK, [ONE, TWO], [53])
-    assert routing.gateways == {10_000: "10.255.0.1", 10_001: "10.255.0.1", 10_002: "10.255.0.2"}
+    routing = routing_of(LINK, [ONE, TWO], [53], {TWO.address: 1350})
+    assert routing.gateways == {
+        10_000: ("10.255.0.1", 0),
+        10_001: ("10.255.0.1", 0),
+        10_002: ("10.255.0.2", 1350),
+    }
     assert routing.rules == {
         Rule(10_001, 10_001, mark=1),
         Rule(10_002, 10_002, mark=2),
@@ -54,14 +58,14 @@ def test_task_routing_has_a_table_and_rule_per_node() -> None:
 
 
 def test_only_what_differs_is_changed() -> None:
-    current, desired = routing_of(LINK, [ONE], [53]), routing_of(LINK, [TWO], [54])
+    current, desired = routing_of(LINK, [ONE], [53], {}), routing_of(LINK, [TWO], [54], {})
     added, removed = changes(current, desired)
-    assert added.gateways == {10_002: "10.255.0.2"}
+    assert added.gateways == {10_002: ("10.255.0.2", 0)}
     assert added.rules == {
         Rule(10_002, 10_002, mark=2),
         Rule(31_003, 10_000, udp_port=54, is_sourceless=True),
     }
-    assert removed.gateways == {10_001: "10.255.0.1"}
+    assert removed.gateways == {10_001: ("10.255.0.1", 0)}
     assert removed.rules == {
         Rule(10_001, 10_001, mark=1),
         Rule(31_003, 10_000, udp_port=53, is_sourceless=True),
