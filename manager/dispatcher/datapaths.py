@@ -69,6 +69,8 @@ class PathHealth:
             unsettled = self._setup.find_unsettled(now, netproxies, self._feed.node_changed_at)
             observed = {i: faults for i, faults in self._stored.items() if i in silent}
             observed |= find_faults(self._store.tables, netproxies, silent, unsettled)
+        else:
+            self._setup.forget_absences()
         if due := self._debouncer.select_due(now, observed, self._stored):
             for node_id, faults in due.items():
                 log.warning("node=%s failed_paths=%d", node_id, sum(f.peer_count for f in faults))

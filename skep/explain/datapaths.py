@@ -39,6 +39,11 @@ def describe_fault(name: str, fault: PathFault) -> str:
 
 def _describe_cause(name: str, fault: PathFault) -> str:
     blocked = f"UDP port {fault.port} is probably blocked"
+    if fault.without_netproxy:
+        return (
+            f"netproxy on {fault.without_netproxy} is not connected to a manager (check "
+            f"'systemctl status skep-netproxy' there); otherwise, {blocked}"
+        )
     if fault.is_behind_nat and fault.transport is not PathTransport.MESH:
         return (
             f"{name} appears to be behind NAT, which requires a VPN or a cluster created with "

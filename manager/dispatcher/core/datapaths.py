@@ -35,6 +35,8 @@ NEW_FAULT_DELAY_S, CHANGE_DELAY_S = 1.0, 3.0
 WRITES_LIMIT = 100
 # How long a report can outlive its cause: a WireGuard handshake, three probes, and its delivery.
 SETTLE_S = 6.0
+# A netproxy that stays disconnected for longer is not just restarting.
+RESTART_S = 30.0
 
 Faults = tuple[PathFault, ...]
 Pair = tuple[NodeId, NodeId]
@@ -75,6 +77,7 @@ class PathSetup:
 
     def __init__(self) -> None:
         self._settled_at: dict[Pair, float] = {}
+        self._absent_since: dict[NodeId, float] = {}
 
     def find_unsettled(
         self,
@@ -85,17 +88,27 @@ class PathSetup:
         """Return the failed paths that were not set up at both ends for the last `SETTLE_S`.
 
         `changed_at` returns the version at which a node's entry in the endpoint stream changed.
+        A disconnected netproxy excuses failed paths for only `RESTART_S`.
         """
 
         def has_applied(node_id: NodeId, peer_id: NodeId) -> bool:
             return node_id in netproxies and netproxies[node_id].version >= changed_at(peer_id)
 
         self._settled_at = {pair: at for pair, at in self._settled_at.items() if now < at}
+        was_absent, self._absent_since = self._absent_since, {}
         for node_id, netproxy in netproxies.items():
             for peer_id in (failure.peer_id for failure in netproxy.paths.failures):
+                if peer_id not in netproxies:
+                    since = self._absent_since[peer_id] = was_absent.get(peer_id, now)
+                    if now - since >= RESTART_S:
+                        continue
                 if not (has_applied(node_id, peer_id) and has_applied(peer_id, node_id)):
                     self._settled_at[node_id, peer_id] = now + SETTLE_S
         return self._settled_at.keys()
+
+    def forget_absences(self) -> None:
+        """Record that no path is reported as failed. This is cheaper than `find_unsettled`."""
+        self._absent_since = {}
 
 
 def find_faults(
@@ -180,6 +193,7 @@ def _attribute(
         else:
             is_isolated = entry.count > max((len(nodes) - 1) / 2, 1)
         results = (*entry.others, *entry.own)
+        ends = (node_id, *attributed) if len(attributed) == 1 else (node_id,)
         fault = PathFault(
             transport=transport,
             state=min((result.state for result in results), key=lambda s: s is not PathState.DEAD),
@@ -189,6 +203,7 @@ def _attribute(
             direction=_find_direction(entry),
             is_behind_nat=node_id in behind_nat,
             is_isolated=is_isolated,
+            without_netproxy=next((nodes[i].name for i in ends if i not in netproxies), ""),
         )
         yield node_id, fault
 

@@ -104,6 +104,8 @@ class PathFault(Struct, frozen=True, kw_only=True):
     """Whether the node advertises a private address, but connects from a public one."""
     is_isolated: bool = False
     """Whether so many paths have failed that new tasks avoid the node."""
+    without_netproxy: str = ""
+    """The name of a node at either end whose netproxy is not connected to a manager, or ""."""
 
 
 class CheckPathsRequest(Struct, frozen=True, kw_only=True):

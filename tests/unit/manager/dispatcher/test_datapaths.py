@@ -120,6 +120,20 @@ def test_reports_have_time_to_clear_after_a_slow_netproxy_catches_up() -> None:
     assert cluster.summarize() == {N1: True}
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_path_to_a_node_whose_netproxy_stays_down_is_reported(count: int) -> None:
+    cluster = Cluster(count)
+    del cluster.netproxies[N1]
+    for node_id in cluster.netproxies:
+        cluster.report(node_id, [N1])
+    while cluster.now < datapaths.RESTART_S:
+        assert cluster.find() == {}
+        cluster.now += 1
+    cluster.now += datapaths.SETTLE_S
+    ((node_id, (fault,)),) = cluster.find().items()
+    assert "netproxy on n1 is not connected" in describe_fault(node_id, fault)
+
+
 def test_nat_is_named() -> None:
     assert is_behind_nat("192.168.1.10", "203.0.113.5")
     assert not is_behind_nat("192.168.1.10", "10.0.0.5")
