@@ -33,6 +33,7 @@ from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 
 NAMES = ("m1", "w1", "w2", "w3")
+CPU_UNIT = "% of a core"
 LIMIT_S = 10.0
 GIVE_UP_S = 60.0
 
@@ -47,23 +48,47 @@ def measure(effort: Effort) -> Iterable[Row]:
     if reason := netns.unavailable_reason():
         yield skipped("path probes", reason)
         return
+    names, span_s = effort.select(NAMES, NAMES, NAMES[:2]), effort.select(60.0, 20.0, 2.0)
+    with _start_cluster(names) as (topology, machines):
+        machines[0].deploy("app", {"services": {"web": peer_service()}})
+        percent = _measure_cost(machines, span_s)
+        yield at_most("CPU for probes on an idle node", CPU_UNIT, percent, 0.2)
+        for hook in effort.select(("input", "output"), ("input", "output"), ("input",)):
+            yield from _measure_cut(topology, machines, hook)
+    if effort is not Effort.ONCE:
+        with _start_cluster(names, "--mesh") as (_, machines):
+            percent = _measure_tunnel(machines[-1], span_s) + _measure_cost(machines, span_s)
+            note = "includes wireguard-go, if the kernel has no WireGuard"
+            yield Row("CPU for probes on an idle worker of a mesh", CPU_UNIT, percent, note=note)
+
+
+@contextlib.contextmanager
+def _start_cluster(names: Sequence[str], *flags: str) -> Iterator[tuple[Topology, list[Machine]]]:
     with tempfile.TemporaryDirectory() as directory:
         topology = Topology(Path(directory))
         try:
-            machines = [topology.add_server(name) for name in NAMES]
-            machines[0].skep("init")
+            machines = [topology.add_server(name) for name in names]
+            machines[0].skep("init", *flags)
             for worker in machines[1:]:
                 worker.join(machines[0])
-            machines[0].deploy("app", {"services": {"web": peer_service()}})
-            percent = _measure_cost(machines, directory, effort.select(120.0, 20.0, 3.0))
-            yield at_most("CPU for probes on an idle node", "% of a core", percent, 0.2)
-            for hook in effort.select(("input", "output"), ("input", "output"), ("input",)):
-                yield from _measure_cut(topology, machines, hook)
+            yield topology, machines
         finally:
             topology.remove()
 
 
-def _measure_cost(machines: Sequence[Machine], directory: str, span_s: float) -> float:
+def _measure_tunnel(machine: Machine, span_s: float) -> float:
+    """Return the CPU usage of wireguard-go in percent. On an idle node, it carries only probes."""
+
+    def read_cpu_s() -> float:
+        script = "for pid in $(pgrep wireguard); do cat /proc/$pid/task/*/schedstat; done"
+        return sum(int(line.split()[0]) for line in machine.shell(script).splitlines()) / 1e9
+
+    started_s = read_cpu_s()
+    time.sleep(span_s)
+    return 100.0 * (read_cpu_s() - started_s) / span_s
+
+
+def _measure_cost(machines: Sequence[Machine], span_s: float) -> float:
     """Run a second monitor on one node, in a thread that does nothing else.
 
     The thread's CPU time includes the kernel's work at both ends, because veth links deliver
@@ -80,10 +105,10 @@ def _measure_cost(machines: Sequence[Machine], directory: str, span_s: float) ->
         for machine in machines
     }
     ingress = NetworkEntry(network_id=NetworkId("in"), name="in", vni=1, subnet="", is_ingress=True)
-    own = machines[0]
+    own = machines[-1]
 
     async def probe() -> float:
-        with contextlib.closing(open_state_dir(f"{directory}/monitor")) as disk:
+        with contextlib.closing(open_state_dir(f"{own.disk}/monitor")) as disk:
             env = real_env(own.name, GrpcTransport((), None), disk)
             monitor = PathMonitor(env, NodeId(own.name))
             monitor.open(KernelProber(NodeConfig(own.name, own.address), secrets.token_bytes(8)))
