@@ -38,7 +38,9 @@ class FilterManager:
         if listing is not None:
             with contextlib.suppress(UnexpectedRuleset, ValueError):
                 verified.update(vxlan_table.read_pairs(listing, "verified"))
-        self._senders = Senders(verified, is_upgrade=has_networks and listing is None)
+        # The previous process may have exited before it had verified the other nodes.
+        is_open = listing is None or vxlan_table.is_open(listing)
+        self._senders = Senders(verified, is_upgrade=has_networks and is_open)
         self._is_inherited = listing is not None
         self._vnis: frozenset[int] = frozenset()
         self._lost: frozenset[NodeId] = frozenset()

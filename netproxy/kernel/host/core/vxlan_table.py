@@ -105,6 +105,12 @@ def matches(listing: Listing, desired: VxlanFilter) -> bool:
     )
 
 
+def is_open(listing: Listing) -> bool:
+    """Return whether the table is missing the rule that rejects unknown addresses."""
+    rules = VxlanFilter(0, frozenset(), frozenset(), frozenset(), is_open=True).rules()
+    return len(listing.rules.get("received", ())) <= len(rules["received"])
+
+
 def challenge_lines(table: str, tokens: Sequence[bytes]) -> list[str]:
     """Return the commands that record the source of each token, replacing the previous round."""
     rules = (
