@@ -139,7 +139,7 @@ class Host:
             except _ERRORS as error:
                 if logged != (logged := str(error)):
                     log.warning("host=unwatched why=%r", logged)
-                continue
+                is_intact = False
             if was_intact and not is_intact:
                 self.on_changed()
             was_intact = is_intact
