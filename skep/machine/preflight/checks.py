@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from skep.client.adapters.join import call, fetch_join_credentials
 from skep.discovery.layout import Addresses, Layout
@@ -15,7 +15,6 @@ from skep.domain.identity import Role
 from skep.domain.messages.preflight import (
     CheckJoinRequest,
     CheckJoinResponse,
-    ExchangeResult,
     ProbeExchange,
 )
 from skep.domain.rows.nodes import OverlayPorts
@@ -76,7 +75,7 @@ def check_join(
         node = NodePlan(addresses, plan.is_manager, mesh_mtu=plan.mesh_mtu, ports=ports)
         findings = local.check_machine(paths, node)
         findings.raise_errors()
-        connectivity = _check_connectivity(manager, request, plan, node)
+        connectivity = asyncio.run(check_connectivity(manager.check, request, plan, node))
         connectivity.warnings += findings.warnings
         _report(connectivity, warn)
     return ports
@@ -120,13 +119,14 @@ def _check_without_cluster(paths: Layout, target: JoinTarget, node: NodePlan, wa
     _report(findings, warn)
 
 
-def _check_connectivity(
-    manager: _Manager,
+async def check_connectivity(
+    call_manager: Callable[[CheckJoinRequest], Awaitable[CheckJoinResponse]],
     request: CheckJoinRequest,
     plan: CheckJoinResponse,
     node: NodePlan,
     attempts: int = ATTEMPTS,
 ) -> verdict.Findings:
+    """Exchange probes with the peers in `plan`, and evaluate the results."""
     addresses = node.addresses
     full_size_bytes = local.tunnel_packet_bytes(node) or min(
         find_mtu(addresses.data), FULL_SIZE_LIMIT_BYTES
@@ -139,18 +139,14 @@ def _check_connectivity(
         listen_address=addresses.listening,
         full_size_bytes=full_size_bytes,
     )
-
-    async def run_exchange() -> tuple[CheckJoinResponse, ExchangeResult]:
-        with Prober(exchange) as prober:
-            response = await manager.check(replace(request, token=exchange.token))
-            # Without peers, the call returns before any connection has been established.
-            await asyncio.sleep(PERIOD_S if response.peers else 8 * PERIOD_S)
-            return response, prober.result
-
-    response, own = asyncio.run(run_exchange())
+    with Prober(exchange) as prober:
+        response = await call_manager(replace(request, token=exchange.token))
+        # Without peers, the call returns before any connection has been established.
+        await asyncio.sleep(PERIOD_S if response.peers else 8 * PERIOD_S)
+        own = prober.result
     if response.checks != plan.checks and attempts > 1:
         # A node has joined or failed since the plan was made.
-        return _check_connectivity(manager, request, response, node, attempts - 1)
+        return await check_connectivity(call_manager, request, response, node, attempts - 1)
     source = plan.source_address
     nat_address = source if is_plain_ip(source) and not is_local_address(source) else ""
     subject = verdict.Subject(
