@@ -175,6 +175,7 @@ STEPS = (
     "notifications",
     "staggered-kills",
     "failing-relays",
+    "preflight",
     "standby",
     "one-off-runs",
     "stolen-root",
@@ -216,6 +217,18 @@ def test_a_move_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> N
 
 @pytest.mark.parametrize("job", _jobs_for("reboots", 0), ids=_name)
 def test_a_rolling_reboot_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
+@pytest.mark.parametrize("job", _jobs_for("vxlan-filter", *range(10)), ids=_name)
+def test_vxlan_filter_rejects_only_outsiders(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    """Seed 4 kills netproxy during the upgrade, before it has verified a translated address."""
+    jobs[job].result()
+
+
+@pytest.mark.parametrize("job", _jobs_for("host-drift", *range(5), 12), ids=_name)
+def test_host_drift_is_repaired_or_reported(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    """Seed 12 deletes the filter while a challenge is due and nftables rejects all writes."""
     jobs[job].result()
 
 
