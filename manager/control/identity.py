@@ -39,7 +39,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.identity import authority as authorities
 from skep.identity import certificates
 from skep.identity.certificates import Lifetime
-from skep.manager.authorization.core.audit import RecordCall, discard, subject_of
+from skep.manager.authorization.core.audit import RecordCall, subject_of
 from skep.manager.control.core.nodes import check_budgets, check_data_loss, check_jobs, delete_node
 from skep.manager.control.managers import CHANGE_DEADLINE_S, change_members
 from skep.manager.dispatcher.core.machines import check_is_node
@@ -68,10 +68,6 @@ Q = TypeVar("Q", bound=Struct)
 _UNAUDITED = frozenset(("Renew", "GetOwnNode", "GetAuthority", "CheckLeave"))
 
 
-async def _skip_checks(node: Node) -> None:
-    """Accept every promotion."""
-
-
 @dataclass(eq=False)
 class IdentityService:
     """Handlers for the Identity service (see proto/skep/v1/identity.proto)."""
@@ -81,8 +77,8 @@ class IdentityService:
     leader: LeaderClient
     raft: RaftNode
     cluster_id: ClusterId
-    note: RecordCall = discard
-    check_promotion: Callable[[Node], Awaitable[object]] = _skip_checks
+    note: RecordCall
+    check_promotion: Callable[[Node], Awaitable[object]]
     """Raises CallError if a node cannot work as a manager."""
 
     def handlers(self) -> dict[str, CallHandler]:

@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import time
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -31,6 +32,7 @@ from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Rejected
 from skep.identity import authority, certificates
 from skep.identity.certificates import DAY_S
+from skep.manager.authorization.core.audit import discard
 from skep.manager.control.core.nodes import remove_node
 from skep.manager.control.identity import SERVICE, IdentityService
 from skep.manager.dispatcher.core.nodes import ManagerRow, record_managers
@@ -85,7 +87,8 @@ class Manager:
         self.raft = Raft(self.store)
         leader = LeaderClient(env, is_leader=True)
         raft: Any = self.raft
-        self.handlers = IdentityService(env, self.store, leader, raft, CLUSTER).handlers()
+        service = IdentityService(env, self.store, leader, raft, CLUSTER, discard, AsyncMock())
+        self.handlers = service.handlers()
         self.rows: tuple[Any, ...] = (
             Cluster(id=CLUSTER),
             authority.create_authority(CLUSTER, time.time_ns(), env.ids),
