@@ -48,8 +48,20 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
         return
     finished = await restore_wait.follow(cluster, started)
     print(f"restored {part.volume} from {_describe(part)}", flush=True)
-    users = (await cluster.volumes.get(part.volume)).services
-    await restore_wait.wait_for_services(cluster, {*finished.services, *users})
+    view = await cluster.volumes.get(part.volume)
+    names = {*finished.services, *view.services}
+    if previews := names & await _list_preview_services(cluster, view.volume.stack):
+        # A broken preview does not mean that the restore of production has failed.
+        note(f"not waiting for the services of previews: {', '.join(sorted(previews))}")
+    await restore_wait.wait_for_services(cluster, names - previews)
+
+
+async def _list_preview_services(cluster: Cluster, stack: str) -> set[str]:
+    """Return the names of the services in all previews of a stack."""
+    stacks = await cluster.stacks.list()
+    ids = {row.id for row in stacks if row.preview and row.preview.stack == stack}
+    views = await cluster.services.list() if ids else ()
+    return {view.service.name for view in views if view.service.stack_id in ids}
 
 
 @session.on_cluster

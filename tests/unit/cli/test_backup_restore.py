@@ -358,6 +358,14 @@ def test_crashing_preview_does_not_revert_a_restore(shell: Shell, nodes: Nodes) 
     assert nodes.actions == ["stage", "swap", "commit"]
 
 
+def test_crashing_preview_does_not_fail_the_command(shell: Shell) -> None:
+    deploy_preview(shell, "app")
+    shell.cluster.agents.script("shop-pr_app", Exit(1, after_s=1.0))
+    succeed(shell, "backup restore shop_data -y")
+    assert "not waiting for the services of previews: shop-pr_app" in shell.err
+    assert is_running(shell, "shop_web")
+
+
 def test_restore_stops_a_one_off_run_of_a_preview(shell: Shell) -> None:
     deploy_preview(shell, "app")
     succeed(shell, "run -d shop-pr_app -- report")
