@@ -94,9 +94,8 @@ async def _fetch_encryption_findings(
     spec = view.service.spec
     if not (skipped := encryption.find_skipped_nodes(spec, nodes)):
         return []
-    names = {use.network for use in spec.task.networks}
     networks = (item.network for item in await Networks(caller).list())
-    if not any(network.name in names and network.spec.is_encrypted for network in networks):
+    if not encryption.uses_encryption(spec, networks):
         return []
     count = pluralize(len(skipped), "node")
     return [

@@ -8,7 +8,8 @@ from skep.domain import wire_text
 from skep.domain.base import lookup
 from skep.domain.options.constraints import is_met, parse_constraint
 from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, NO_ENCRYPTION, Availability, Node
-from skep.domain.spec.service import ServiceMode, ServiceSpec
+from skep.domain.rows.objects import Network
+from skep.domain.spec.service import ServiceSpec
 from skep.explain.text import printable
 
 # The reason is reported by a worker.
@@ -25,9 +26,20 @@ def describe_missing_encryption(nodes: Iterable[Node]) -> str:
     return ""
 
 
+def may_skip_nodes(spec: ServiceSpec) -> bool:
+    """Return whether a service or job is global and has networks, which may be encrypted."""
+    return not spec.mode.is_counted and bool(spec.task.networks)
+
+
+def uses_encryption(spec: ServiceSpec, networks: Iterable[Network]) -> bool:
+    """Return whether one of a service's networks is encrypted."""
+    names = {use.network for use in spec.task.networks}
+    return any(network.name in names and network.spec.is_encrypted for network in networks)
+
+
 def find_skipped_nodes(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Node]:
     """Return the nodes that a global service omits if one of its networks is encrypted."""
-    if spec.mode is not ServiceMode.GLOBAL or not spec.task.networks:
+    if not may_skip_nodes(spec):
         return []
     constraints = [parse_constraint(text) for text in spec.task.placement.constraints]
     return [

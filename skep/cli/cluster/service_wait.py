@@ -27,7 +27,8 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdatePolicy
-from skep.explain import interruptions, remedies
+from skep.explain import encryption, interruptions, remedies
+from skep.explain.text import pluralize
 
 # Where to find the logs of a node's agent and manager.
 AGENT_LOGS = "'journalctl -u skep-agent -u skep-manager' on that node"
@@ -102,7 +103,29 @@ async def converge(
     progress.done(convergence.converged_summary(views))
     for line in (*convergence.warnings(views), *convergence.kill_warnings(views)):
         output.note(line)
+    await warn_of_skipped_nodes(cluster, views)
     return views
+
+
+async def warn_of_skipped_nodes(cluster: Cluster, views: Iterable[ServiceView]) -> None:
+    """Warn about global services that have converged without the nodes that cannot encrypt."""
+    services = (view.service for view in views if not view.service.is_stopped)
+    specs = [service.spec for service in services if encryption.may_skip_nodes(service.spec)]
+    if not specs:
+        return
+    try:
+        nodes = await cluster.nodes.list()
+        networks = [view.network for view in await cluster.networks.list()]
+    except (client.Unavailable, client.OutcomeUnknown) as error:
+        # The rollout has already succeeded.
+        output.warn(f"could not check whether global services run on all nodes: {error}")
+        return
+    for spec in specs:
+        skipped = encryption.find_skipped_nodes(spec, nodes)
+        if skipped and encryption.uses_encryption(spec, networks):
+            count = pluralize(len(skipped), "node")
+            reason = encryption.describe_missing_encryption(skipped)
+            output.warn(f"{spec.name} cannot use its encrypted network on {count}: {reason}")
 
 
 async def progress_lines(

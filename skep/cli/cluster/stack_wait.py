@@ -5,7 +5,12 @@ from __future__ import annotations
 import contextlib
 
 from skep import client
-from skep.cli.cluster.service_wait import WaitLimits, explain_failure, progress_lines
+from skep.cli.cluster.service_wait import (
+    WaitLimits,
+    explain_failure,
+    progress_lines,
+    warn_of_skipped_nodes,
+)
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
@@ -82,6 +87,7 @@ async def wait(  # noqa: PLR0913 - three are options
     changed = (service for service in view.services if service.service.name not in unchanged)
     for line in (*convergence.warnings(converged), *convergence.kill_warnings(changed)):
         output.note(line)
+    await warn_of_skipped_nodes(cluster, converged)
     for line in warning_lines(view):
         output.note(printable(f"skep: warning: {line}"))
     watch = view.stack.active_watch
