@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, NodeId, Pairs, replace
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs, replace
+from skep.domain.messages.session import SESSION_FORMAT, RegisterRequest
 from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import (
@@ -30,7 +31,7 @@ from skep.domain.rows.reboots import (
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
 from skep.manager.control.core.autolock import ROW_ID
-from skep.manager.dispatcher.core.nodes import directive_for
+from skep.manager.dispatcher.core.nodes import directive_for, register
 from skep.manager.reboots.core import api, checks, steps
 from skep.manager.store.core.features import mark_upgraded
 from skep.manager.store.core.transaction import Transaction
@@ -49,6 +50,21 @@ def boot(stage: Stage, name: str, boot_id: str = "first", *more: tuple[str, str]
     features = (REBOOT_ATTRIBUTE, PROJECT_ATTRIBUTE, MEMBERS_ATTRIBUTE)
     attributes: Pairs = (*((key, "supported") for key in features), (BOOT_ATTRIBUTE, boot_id))
     stage.register(name, attributes=(*attributes, *more))
+
+
+def reconnect(stage: Stage, name: str) -> None:
+    """Open a new session, as the dispatcher does."""
+    node = stage.node(name)
+    request = RegisterRequest(
+        format=SESSION_FORMAT,
+        cluster_id=ClusterId("c1"),
+        node_id=node.id,
+        name=name,
+        role=node.role,
+        description=node.description,
+        instance_id="i",
+    )
+    stage.store.commit(lambda tx: register(tx, request))
 
 
 @pytest.fixture(autouse=True)
@@ -213,6 +229,39 @@ def test_manager_that_fails_during_the_drain_prevents_the_reboot(stage: Stage) -
     run(stage, 1)
     assert "no quorum" in run(stage, TIMEOUT_S + 2, unreachable="n2").message
     assert (stage.node("n1").availability, ordered(stage)) == (Availability.ACTIVE, [])
+
+
+def reconnect_after_order(stage: Stage) -> None:
+    """Order n1 to reboot, and let it reconnect without a reboot while n2 is unreachable."""
+    make_managers(stage)
+    start(stage, "n1")
+    run(stage)
+    assert ordered(stage) == ["n1"]
+    reconnect(stage, "n1")
+    assert ordered(stage) == []
+    assert "no quorum" in run(stage, unreachable="n2").message
+    assert ordered(stage) == []
+
+
+def test_order_is_repeated_only_after_a_new_check(stage: Stage) -> None:
+    reconnect_after_order(stage)
+    assert (run(stage).message, ordered(stage)) == ("", ["n1"])
+
+
+def test_node_that_reboots_while_its_order_is_suspended_is_recognized(stage: Stage) -> None:
+    reconnect_after_order(stage)
+    boot(stage, "n1", "second")
+    reconnect(stage, "n1")
+    assert (run(stage).phase, ordered(stage)) == (RebootPhase.COMPLETED, [])
+    assert stage.node("n1").availability is Availability.ACTIVE
+
+
+def test_suspended_order_times_out_with_its_reason(stage: Stage) -> None:
+    reconnect_after_order(stage)
+    reboot = run(stage, TIMEOUT_S, unreachable="n2")
+    assert (reboot.phase, ordered(stage)) == (RebootPhase.FAILED, [])
+    assert "no quorum" in reboot.message
+    assert stage.node("n1").availability is Availability.DRAIN
 
 
 def test_confirmation_names_the_traffic_of_the_only_relay(stage: Stage) -> None:

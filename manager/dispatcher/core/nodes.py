@@ -119,6 +119,8 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
         node is not None and lookup(node.description.attributes, PORT_ATTRIBUTE) is not None
     )
     reboot = node.reboot if node is not None and node.is_rebooting else None
+    if reboot is not None and reboot.is_suspended:
+        reboot = None
     if serial <= 1 and not (role or storage or removed_volumes or has_images or reboot):
         return None
     return NodeDirective(
@@ -251,6 +253,9 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         message="",
         runs_tasks=True,
     )
+    if node.reboot is not None and node.is_rebooting:
+        # The node may have missed the order, and a reboot may no longer be safe.
+        changed = replace(changed, reboot=replace(node.reboot, is_suspended=True))
     if existing is None:
         tx.create(changed)
     elif changed != existing:

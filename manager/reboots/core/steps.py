@@ -4,6 +4,9 @@ Each node goes through WAITING, DRAINING, REBOOTING and RECOVERING. Every step i
 so any leader can continue, including one that has just been rebooted itself. The order to reboot
 names the node's current boot ID, so it can be delivered any number of times, and a node counts as
 rebooted only once it reports another boot ID.
+
+An order is valid for one session. Registering suspends it until the checks have passed again. The
+phase remains REBOOTING, because the node may have received the order and be shutting down.
 """
 
 from __future__ import annotations
@@ -112,7 +115,19 @@ def _await_return(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFact
         fail(tx, reboot, f"{node.name} failed to reboot: {printable(error[:ERROR_LIMIT])}")
     elif _is_overdue(tx, reboot, facts):
         outcome = "reboot" if node.is_responsive else "return"
-        fail(tx, reboot, f"{node.name} did not {outcome} within {limit}", keep_drained=True)
+        cause = f" ({reboot.message})" if reboot.message else ""
+        fail(tx, reboot, f"{node.name} did not {outcome} within {limit}{cause}", keep_drained=True)
+    elif node.reboot.is_suspended and node.is_responsive:
+        _repeat_order(tx, reboot, node, facts)
+
+
+def _repeat_order(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
+    """Resume a suspended order if the node may still go down. The timeout keeps running."""
+    assert node.reboot is not None, reboot
+    problem = _find_objection(tx, reboot, node, facts) or _describe_blocker(tx, node)
+    _wait(tx, reboot, problem)
+    if not problem:
+        tx.update(replace(node, reboot=replace(node.reboot, is_suspended=False)))
 
 
 def _await_recovery(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
@@ -151,9 +166,14 @@ def _is_clear(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -
         elif _is_overdue(tx, reboot, facts):
             fail(tx, reboot, problem)
         return False
-    if blocker := checks.find_blocker(tx, node):
-        _wait(tx, reboot, f"waiting for {blocker}")
+    if blocker := _describe_blocker(tx, node):
+        _wait(tx, reboot, blocker)
     return not blocker
+
+
+def _describe_blocker(tx: Transaction, node: Node) -> str:
+    blocker = checks.find_blocker(tx, node)
+    return f"waiting for {blocker}" if blocker else ""
 
 
 def _find_objection(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> str:

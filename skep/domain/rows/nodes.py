@@ -245,6 +245,8 @@ class NodeReboot(Struct, frozen=True, kw_only=True):
     """Whether the drain stops tasks that cannot run elsewhere without waiting for a deadline."""
     boot_id: str = ""
     """The boot that the agent must end. Empty until the node is drained."""
+    is_suspended: bool = False
+    """The node has reconnected, so the order is withheld until the leader has checked it again."""
 
 
 PROCESSES_LABEL = "skep.processes"
