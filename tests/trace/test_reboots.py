@@ -264,6 +264,18 @@ def test_suspended_order_times_out_with_its_reason(stage: Stage) -> None:
     assert stage.node("n1").availability is Availability.DRAIN
 
 
+def test_new_leader_waits_until_it_knows_which_managers_respond(stage: Stage) -> None:
+    make_managers(stage)
+    start(stage, "n1")
+    run(stage, 1)
+    for _ in ("first order", "repeated order"):
+        run(stage, 2, leading_s=0)
+        assert ordered(stage) == []
+        run(stage, 2)
+        assert ordered(stage) == ["n1"]
+        reconnect(stage, "n1")
+
+
 def test_confirmation_names_the_traffic_of_the_only_relay(stage: Stage) -> None:
     change(stage, "n1", control_address="n1:7410", is_relay=True)
     with pytest.raises(CallError, match="traffic that it relays"):

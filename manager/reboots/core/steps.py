@@ -35,6 +35,8 @@ from skep.manager.store.core.transaction import Transaction
 ERROR_LIMIT = 300
 # A replacement may briefly have no node while other tasks release their resources.
 UNSCHEDULABLE_NS = 30 * SECOND_NS
+# Raft assumes that all peers are reachable for `leader_fallback_s` (one second) after an election.
+NEW_LEADER_NS = 3 * SECOND_NS
 
 
 class LeaderFacts(NamedTuple):
@@ -124,7 +126,7 @@ def _await_return(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFact
 def _repeat_order(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
     """Resume a suspended order if the node may still go down. The timeout keeps running."""
     assert node.reboot is not None, reboot
-    problem = _find_objection(tx, reboot, node, facts) or _describe_blocker(tx, node)
+    problem = _find_objection(tx, reboot, node, facts) or _describe_blocker(tx, node, facts)
     _wait(tx, reboot, problem)
     if not problem:
         tx.update(replace(node, reboot=replace(node.reboot, is_suspended=False)))
@@ -166,12 +168,14 @@ def _is_clear(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -
         elif _is_overdue(tx, reboot, facts):
             fail(tx, reboot, problem)
         return False
-    if blocker := _describe_blocker(tx, node):
+    if blocker := _describe_blocker(tx, node, facts):
         _wait(tx, reboot, blocker)
     return not blocker
 
 
-def _describe_blocker(tx: Transaction, node: Node) -> str:
+def _describe_blocker(tx: Transaction, node: Node, facts: LeaderFacts) -> str:
+    if node.control_address and facts.leading_ns < NEW_LEADER_NS:
+        return "waiting for the new leader to contact the other managers"
     blocker = checks.find_blocker(tx, node)
     return f"waiting for {blocker}" if blocker else ""
 
