@@ -6,6 +6,7 @@ the stream that the node opens.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from dataclasses import dataclass
 
@@ -13,13 +14,14 @@ from skep.api import codec
 from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecMessage, ExecSpec, ExecStreamRequest
 from skep.domain.rows.nodes import Node
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Retryable
 from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.resources.core.find import find
-from skep.manager.store.store import Store
+from skep.manager.services.upgrades import acquire_lease, revert_lease
+from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.env import Env, Stream, StreamHandler
 
 log = logging.getLogger(__name__)
@@ -46,6 +48,11 @@ class UpgradeProxy:
             raise CallError(Code.INVALID_ARGUMENT, "upgrade: a node and a package are required")
         await catch_up(self.store)
         node = find(self.store.tables, Node, request.node)
+        release = request.package.release
+        try:
+            lease = await self.store.update(lambda tx: acquire_lease(tx, node.id, release))
+        except (Retryable, OutcomeUnknown) as error:
+            raise CallError(Code.UNAVAILABLE, f"cannot record the upgrade: {error}") from None
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
             # Older versions without upgrade support look up the empty task ID and reject the
@@ -56,7 +63,14 @@ class UpgradeProxy:
         )
         log.info(
             "upgrade=%s node=%s to=%s sha256=%s",
-            *(message.stream_id, node.name, request.package.release, request.package.sha256),
+            *(message.stream_id, node.name, release, request.package.sha256),
         )
         self.note(METHOD, node.name, "")
-        await self.execs.run_on_node(stream, node.id, message, sessions)
+        try:
+            await self.execs.run_on_node(stream, node.id, message, sessions)
+        except CallError as error:
+            # After any other error, dpkg may still be running.
+            if error.code is Code.FAILED_PRECONDITION:
+                with contextlib.suppress(Retryable, OutcomeUnknown):
+                    await self.store.update(lambda tx: revert_lease(tx, node, lease))
+            raise

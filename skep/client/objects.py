@@ -231,7 +231,8 @@ class Nodes(ResourceClient):
 
         Raises:
             NotFound: The node does not exist.
-            FailedPrecondition: The node is not connected or rejected the package.
+            FailedPrecondition: The node is not connected or rejected the package, or a reboot is
+                in progress.
             OutcomeUnknown: The connection was lost. This is normal, because the agent usually
                 restarts before it can respond.
             PermissionDenied: The caller is not an admin.

@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import (
     MEMBERS_ATTRIBUTE,
     REBOOT_ATTRIBUTE,
     REBOOT_ERROR_ATTRIBUTE,
+    RELEASE_ATTRIBUTE,
     Availability,
     Node,
 )
@@ -33,6 +34,7 @@ from skep.errors import CallError
 from skep.manager.control.core.autolock import ROW_ID
 from skep.manager.dispatcher.core.nodes import directive_for, register
 from skep.manager.reboots.core import api, checks, steps
+from skep.manager.services.upgrades import acquire_lease
 from skep.manager.store.core.features import mark_upgraded
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
@@ -337,3 +339,18 @@ def test_removed_node_stops_the_reboot(stage: Stage) -> None:
     run(stage)
     stage.store.commit(lambda tx: tx.remove(Node, "n1"))
     assert run(stage).message == "n1 was removed from the cluster"
+
+
+@pytest.mark.parametrize(("reported", "blocked_s"), [("new", 30), ("old", 900)])
+def test_upgrade_prevents_reboots_until_its_lease_expires(
+    stage: Stage, reported: str, blocked_s: int
+) -> None:
+    stage.store.commit(lambda tx: acquire_lease(tx, NodeId("n2"), "new"))
+    boot(stage, "n2", "first", (RELEASE_ATTRIBUTE, reported))
+    reconnect(stage, "n2")
+    stage.advance(blocked_s - 1)
+    reconnect(stage, "n2")
+    with pytest.raises(CallError, match="an upgrade of n2"):
+        start(stage, "n1")
+    stage.advance(2)
+    start(stage, "n1")

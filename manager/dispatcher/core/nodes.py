@@ -35,6 +35,7 @@ from skep.manager.identity.core.joining import (
 )
 from skep.manager.rpc.errors import already_exists
 from skep.manager.services.mesh import without_foreign_key
+from skep.manager.services.upgrades import shorten_lease
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -252,6 +253,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         state=NodeState.READY,
         message="",
         runs_tasks=True,
+        upgrade=shorten_lease(node.upgrade, description, tx.now_ns),
     )
     if node.reboot is not None and node.is_rebooting:
         # The node may have missed the order, and a reboot may no longer be safe.

@@ -19,6 +19,7 @@ from skep.errors import invalid_field
 from skep.manager.reboots.core import checks, steps
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
+from skep.manager.services.upgrades import require_no_reboot, require_no_upgrade
 from skep.manager.store.core.features import require_upgraded
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -29,21 +30,18 @@ FINISHED_LIMIT = 5
 CHECKED_LIMIT = 10
 
 
-def select_nodes(view: View, refs: Sequence[str], *, is_all: bool) -> list[Node]:
+def select_nodes(view: View, refs: Sequence[str], now_ns: int, *, is_all: bool) -> list[Node]:
     """Return the nodes to reboot, in order.
 
     Raises:
-        CallError: A node does not exist or cannot be rebooted, or a reboot is in progress.
+        CallError: A node does not exist or cannot be rebooted, or a reboot or upgrade is running.
         Rejected: Both or neither of `refs` and `is_all` are set.
     """
     if is_all == bool(refs):
         raise invalid_field("nodes", "specify either the nodes to reboot or all nodes")
     require_upgraded(view, "reboots")
-    if (active := find_active(view)) is not None:
-        raise failed_precondition(
-            f"a reboot of {active.pending[0].name} is in progress; follow it with 'skep node "
-            "reboot --status', or stop it with 'skep node reboot --cancel'"
-        )
+    require_no_reboot(view)
+    require_no_upgrade(view, now_ns)
     nodes = sorted(view.all(Node), key=lambda node: (bool(node.control_address), node.name))
     if refs:
         nodes = list({node.id: node for node in (find(view, Node, ref) for ref in refs)}.values())
@@ -71,7 +69,7 @@ def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: Callable[
     timeout_ns = DEFAULT_TIMEOUT_NS if request.timeout_ns is None else request.timeout_ns
     if not MIN_TIMEOUT_NS <= timeout_ns <= MAX_TIMEOUT_NS:
         raise invalid_field("timeout_ns", "must be between 10s and 24h")
-    nodes = select_nodes(tx, request.nodes, is_all=request.all)
+    nodes = select_nodes(tx, request.nodes, tx.now_ns, is_all=request.all)
     accepted = {(item.node_id, item.kind) for item in request.accepted}
     for node in nodes[:CHECKED_LIMIT]:
         for item in checks.list_interruptions(tx, node, unreachable=()):

@@ -37,8 +37,9 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
-from skep.domain.rows.nodes import TASK_STREAMS_ATTRIBUTE
+from skep.domain.rows.nodes import TASK_STREAMS_ATTRIBUTE, Node
 from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
+from skep.domain.rows.reboots import Reboot, RebootNodesRequest, RebootTarget
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.authorization.core.audit import discard
@@ -49,6 +50,7 @@ from skep.manager.nodeproxy.forward import ForwardProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.upgrades import UpgradeProxy
 from skep.manager.nodeproxy.volumes import VolumeOperations
+from skep.manager.reboots.core.api import reboot_nodes
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
@@ -384,6 +386,35 @@ def test_failed_upgrade_reports_reason(
         async with connect([M2], env=harness.env) as cluster:
             with pytest.raises(kind, match=expected):
                 await cluster.nodes.upgrade(node_name, release, bytes(1 << 20))
+        assert not any(row.upgrade for row in harness.execs[0].store.tables.all(Node))
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_upgrade_is_rejected_during_a_reboot(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        reboot = Reboot(id="r", pending=(RebootTarget(id=NodeId("w2"), name="w2"),))
+        await harness.execs[0].store.update(lambda tx: tx.create(reboot))
+        async with connect([address], env=harness.env) as cluster:
+            with pytest.raises(FailedPrecondition, match="a reboot of w2 is in progress"):
+                await cluster.nodes.upgrade("w1", "2", b"package")
+        assert not harness.requests
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_reboot_is_rejected_during_an_upgrade(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([address], env=harness.env) as cluster:
+            await cluster.nodes.upgrade("w1", "2", b"package")
+            # A rejected attempt does not end the earlier installation.
+            with pytest.raises(FailedPrecondition):
+                await cluster.nodes.upgrade("w1", "0", b"package")
+        request = RebootNodesRequest(request_id="r", nodes=("w2",))
+        with pytest.raises(CallError, match="an upgrade of w1 is in progress"):
+            await harness.execs[0].store.update(lambda tx: reboot_nodes(tx, request, lambda: "r"))
 
     run_scenario(body)
 
