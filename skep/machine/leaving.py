@@ -173,8 +173,8 @@ def _leave_cluster(paths: Layout, name: str, cleanup: Cleanup, *, may_have_tasks
 
 def _read_claim(machine: Layout) -> MachineClaim | None:
     """Return this machine's identity claim, which keeps a clone from removing the original node."""
-    agent = layout.read(machine.config_file(AGENT))
-    return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
+    agent = _read_agent_config(machine)
+    return read_claim(Path(agent["data_dir"]), agent["address"]) if agent else None
 
 
 def _read_agent_config(paths: Layout) -> dict[str, Any]:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from skep.discovery.layout import Layout
+from skep.domain.base import encode
 from skep.domain.identity import Role
+from skep.domain.messages.session import MachineClaim
 from skep.errors import OperationError
 from skep.machine import leaving
+from skep.worker.adapters.fingerprint import read_fingerprint
+from skep.worker.agent import lineage
 from tests.support.identities import Identities
 
 
@@ -45,6 +50,22 @@ def test_record_remains_while_tasks_may_be_running(
         (paths.agent_state / name).mkdir()
     leftovers = force_leave(paths)
     assert ("Leave" in calls, "skep node rm n1" in leftovers) == (not is_stuck, is_stuck)
+
+
+def test_clone_without_configuration_still_identifies_itself(
+    paths: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, call = paths.agent_state / "agent", AsyncMock()
+    directory.mkdir()
+    saved = lineage.SavedLineage(start_ids=("a",), fingerprint="original", address="10.0.0.1")
+    (directory / lineage.PATH).write_bytes(encode(saved))
+    claim = MachineClaim(
+        fingerprint=read_fingerprint(directory), start_ids=("a",), address="10.0.0.1"
+    )
+    monkeypatch.setattr(leaving, "call", call)
+    force_leave(paths)
+    _, _, method, request, _ = call.call_args.args
+    assert (method, request.machine) == ("Leave", claim)
 
 
 def test_record_of_an_interrupted_join_is_reported(paths: Layout) -> None:
