@@ -104,8 +104,9 @@ class Senders:
             self._recheck_at = now + max(RECHECK_PERIOD_S, len(self._nodes))
             last_attempt = _Pending(len(RETRY_DELAYS_S))
             for key in self._nodes:
-                if key not in self._pending or self._pending[key].attempts > 1:
-                    self._pending[key] = last_attempt
+                # Keeping the count prevents outsiders from lengthening a node's retry delays.
+                if (attempts := self._pending.get(key, last_attempt).attempts) > 1:
+                    self._pending[key] = _Pending(attempts)
         due = (key for key, state in self._pending.items() if state.due_at <= now)
         return sorted(due, key=lambda key: self._pending[key].attempts)[:ROUND_LIMIT]
 
