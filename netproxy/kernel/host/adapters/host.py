@@ -75,7 +75,7 @@ class Host:
         self._plan = KernelPlan()
         self._nodes: Mapping[NodeId, NodeEntry] = {}
         self._protected: tuple[frozenset[int], Mapping[NodeId, NodeEntry]] | None = None
-        self._lost: frozenset[NodeId] = frozenset()
+        self._lost: frozenset[NodeId] | None = None
         self._has_drift = False
         self.on_changed: Callable[[], None] = lambda: None
 
@@ -151,7 +151,8 @@ class Host:
 
     def _step(self, now: float) -> bool:
         """Advance the challenges, and return whether forwarding and the tables are in place."""
-        self._filter.set_lost(self._lost)
+        if self._lost is not None:
+            self._filter.set_lost(self._lost)
         self._filter.step(now)
         if not self._plan.ingress_address:
             return True

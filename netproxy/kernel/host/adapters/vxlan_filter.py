@@ -41,9 +41,9 @@ class FilterManager:
         # The previous process may have exited before it had verified the other nodes.
         is_open = listing is None or vxlan_table.is_open(listing)
         self._senders = Senders(verified, is_upgrade=has_networks and is_open)
-        self._is_inherited = listing is not None
+        self._is_inherited, self._was_closed = listing is not None, not is_open
         self._vnis: frozenset[int] = frozenset()
-        self._lost: frozenset[NodeId] = frozenset()
+        self._lost: frozenset[NodeId] | None = None
         self._current: VxlanFilter | None = None
         self._challenged: list[str] = []
         self.rejected = 0
@@ -66,6 +66,9 @@ class FilterManager:
         """
         if nodes is not None:
             self._senders.set_nodes(nodes)
+            if self._was_closed and self._lost is None:
+                # The unverified nodes were lost, and no manager has reported otherwise yet.
+                self._senders.set_lost({node.node_id for node in nodes})
         elif self._is_inherited:
             return
         if not vnis and (self._vnis or self._is_inherited):
