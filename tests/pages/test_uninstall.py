@@ -16,8 +16,9 @@ from tests.support.testmachines import ADDRESSES, clean, inside, replace_machine
 SERVERS = ("m1", "m2", "m3")
 SCENE = Scene(names={"server2": "m2", "server3": "m3", "apt-get purge": "apt-get purge -y"})
 LOST_S = 180.0
-# The brackets keep the script from finding its own process.
+# The brackets keep the script from finding its own process. dpkg removes /opt once it is empty.
 LIST_LEFTOVERS = """
+    mkdir -p /opt
     find /etc /opt /usr /var/lib -xdev -name '*ske[p]*' -not -path '/var/lib/docker/*'
     { ip -brief link; getent passwd; cat /etc/docker/daemon.json; ps -eo args; } | grep 'ske[p]'
     docker ps --all --format '{{.Names}}'
