@@ -219,9 +219,12 @@ def test_own_vpn_works_and_its_port_conflict_is_named(topology: Topology) -> Non
     service = peer_service(ports=["8101:7000"], networks=["secure"])
     stack = {"services": {"db": service}, "networks": {"secure": {"external": True}}}
     (m1.disk / "var/lib/root/db.yml").write_text(json.dumps(stack))
-    m1.skep("stack", "deploy", "--detach", "-c", "/var/lib/root/db.yml", "db")
-    eventually(lambda: f"on w1, {conflict}" in m1.run("service", "why", "db_db").stdout, SOON_S)
+    warnings = check_succeeds(m1, "stack", "deploy", "-c", "/var/lib/root/db.yml", "db")
+    assert f"on w1, {conflict}" in warnings
+    assert f"on w1, {conflict}" in m1.run("service", "why", "db_db").stdout
     apply_remedy(w1)
+    # The agent reports netproxy's new settings within a few seconds.
+    eventually(lambda: len(m1.rows("service", "ps", "db_db")) == 2, SOON_S)
     m1.deploy("db", stack)
     assert [row["node"] for row in m1.rows("service", "ps", "db_db")].count("w1") == 1
     assert conflict not in m1.skep("node", "inspect", "w1", "m1")
