@@ -103,6 +103,9 @@ def test_firewall_and_stopped_netproxy_do_not_look_unreachable(topology: Topolog
     assert list_backends(topology, (m1,)) == {"m1", "w2"}
     assert list_backends(topology, (w1,)) == {"w1", "w2"}
     assert "w2" not in "".join(line for line in explain(m1).splitlines() if "data path" in line)
+    w1.heal()
+    w2.drop("udp dport 4789")
+    eventually(lambda: "netproxy on w2 is not connected" in explain(m1), 2 * WITHIN_S)
 
 
 def test_blocked_wireguard_port_affects_only_encrypted_networks(topology: Topology) -> None:
