@@ -20,7 +20,7 @@ USER = Scene(
         },
         "demo.yaml": DEMO,
         "shop.yaml": SHOP,
-        "compose.yaml": SHOP.replace("shop", "blog"),
+        "blog.yaml": SHOP.replace("shop", "blog"),
         "app.conf": "colour: green",
         "data": "some data",
         "token": LOGIN["ci"],
@@ -35,6 +35,7 @@ USER = Scene(
             skep node setup-docker
             {UP}
             skep deploy -c demo.yaml
+            mv blog.yaml compose.yaml
         """,
         "skep stack rollback shop": r"""
             sed -i 's/nginx:1.27/nginx:1.29/' shop.yaml
