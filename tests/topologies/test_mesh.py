@@ -6,7 +6,9 @@ import contextlib
 import re
 import shutil
 import subprocess
+import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +17,7 @@ from tests.support.local_cluster import eventually
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.network import Host
-from tests.topologies.lab.peers import PORT, TARGET, download
+from tests.topologies.lab.peers import PORT, TARGET, TRANSFER_BYTES, download
 from tests.topologies.lab.topology import INTERNET, INTERNET_6, Topology
 
 # Longer than the 120 s for which a NAT remembers an established UDP flow.
@@ -292,3 +294,32 @@ def test_restored_mesh_remains_a_mesh(topology: Topology) -> None:
 
     eventually(reaches_both, CONVERGE_S)
     assert "mtu 1230" in w1.configure("ip link show skep-ing")
+
+
+def test_routers_reach_tasks_on_both_sides_of_a_nat(topology: Topology) -> None:
+    m1, w1 = topology.add_server("m1"), topology.add_home_server("w1")
+    mesh = Mesh(topology, m1, *PATIENT, has_docker=False)
+    mesh.join(w1)
+    for machine in mesh.machines:
+        machine.shell(
+            f"mount -t tmpfs srv /srv; yes {machine.name} | head -c {TRANSFER_BYTES} >/srv/file"
+        )
+    m1.skep("ingress", "enable", "--program", str(Path(sys.executable).with_name("traefik")))
+    service = {
+        "command": ["/usr/bin/python3", "-m", "http.server", "--directory", "/srv", "8000"],
+        "x-http": {"host": "shop.example.org", "port": 8000},
+        "deploy": {"mode": "global"},
+    }
+    m1.deploy("shop", {"services": {"web": service}})
+
+    def serves(machine: Machine, *nodes: str) -> bool:
+        client = topology.routers.get(machine, topology.client)
+        curl = f"curl --noproxy '*' -s -m 3 -H 'Host: shop.example.org' {machine.address}/file"
+        bodies = (client.configure(f"{curl} || true") for _ in range(4))
+        return {(body[:2], len(body)) for body in bodies} == {(n, TRANSFER_BYTES) for n in nodes}
+
+    eventually(lambda: serves(m1, "m1", "w1") and serves(w1, "m1", "w1"), CONVERGE_S, "routes")
+    topology.routers[w1].drop("udp dport 51820", hook="forward")
+    eventually(lambda: serves(m1, "m1") and serves(w1, "w1"), 30.0, "routers avoid the cut path")
+    topology.routers[w1].heal()
+    eventually(lambda: serves(m1, "m1", "w1") and serves(w1, "m1", "w1"), CONVERGE_S, "recovery")
