@@ -237,10 +237,16 @@ def managers(paths: Layout) -> tuple[str, ...]:
     """Return the known manager addresses, with cluster-reported addresses before configured
     ones.
     """
-    configured = (read(paths.config_file(AGENT)) or {}).get("managers", ())
     received: tuple[str, ...] = ()
     # The file does not exist until the node's first session.
     with contextlib.suppress(OSError, msgspec.DecodeError):
         saved = (paths.agent_state / "agent" / MANAGERS_FILE).read_bytes()
         received = msgspec.msgpack.decode(saved, type=SavedManagers).addresses
+    try:
+        configured = (read(paths.config_file(AGENT)) or {}).get("managers", ())
+    except OperationError:
+        # A node with a corrupt configuration must still be able to leave.
+        if not received:
+            raise
+        configured = ()
     return tuple(dict.fromkeys((*received, *configured)))

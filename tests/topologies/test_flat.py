@@ -34,3 +34,12 @@ def test_join_and_promote_through_a_follower(topology: Topology) -> None:
     m2.join(m1, role="manager")
     w1.join(m2)
     m2.skep("node", "promote", "w1")
+
+
+def test_node_with_a_corrupt_configuration_removes_its_record(topology: Topology) -> None:
+    m1, w1 = topology.add_server("m1"), topology.add_server("w1")
+    m1.skep("init")
+    w1.join(m1)
+    w1.shell("echo { >/etc/skep/agent.json")
+    result = w1.run("leave", "--force")
+    assert [row["name"] for row in m1.rows("node", "ls")] == ["m1"], result
