@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import subprocess
 
 from tests.support.local_cluster import eventually
 from tests.topologies.lab.peers import download, peer_service
@@ -43,3 +44,15 @@ def test_node_with_a_corrupt_configuration_removes_its_record(topology: Topology
     w1.shell("echo { >/etc/skep/agent.json")
     result = w1.run("leave", "--force")
     assert [row["name"] for row in m1.rows("node", "ls")] == ["m1"], result
+
+
+def test_only_the_original_can_leave_without_a_lineage(topology: Topology) -> None:
+    m1, w1, clone = (topology.add_server(name) for name in ("m1", "w1", "clone"))
+    m1.skep("init")
+    w1.join(m1)
+    w1.shell("systemctl stop skep-agent; rm /var/lib/skep-agent/agent/machine")
+    subprocess.run(("cp", "-a", w1.disk / "var/lib/skep-agent", clone.disk / "var/lib"), check=True)
+    clone.skep("leave", "--force")
+    assert {row["name"] for row in m1.rows("node", "ls")} == {"m1", "w1"}
+    w1.skep("leave")
+    assert {row["name"] for row in m1.rows("node", "ls")} == {"m1"}

@@ -32,15 +32,18 @@ def read_fingerprint(directory: Path) -> str:
 
 
 def read_claim(directory: Path, address: str) -> MachineClaim | None:
-    """Return the node identity claim saved in an agent's `directory`, or None if there is none.
+    """Return the node identity claim of an agent's `directory`, or None if that is missing.
 
     An empty `address` selects the address with which the agent was last admitted.
     """
     try:
-        saved = decode_lineage((directory / PATH).read_bytes())
         fingerprint = read_fingerprint(directory)
-    except (OSError, msgspec.DecodeError):
+    except OSError:
         return None
+    try:
+        saved = decode_lineage((directory / PATH).read_bytes())
+    except (OSError, msgspec.DecodeError):
+        return MachineClaim(fingerprint=fingerprint, address=address)
     return MachineClaim(
         fingerprint=fingerprint, start_ids=saved.start_ids, address=address or saved.address
     )

@@ -264,5 +264,9 @@ def check_is_node(node: Node, claim: MachineClaim | None, now_ns: int) -> None:
     """Raise CallError if a sessionless call does not come from the node's recorded machine."""
     if claim is None:
         return
-    if classify(node, claim, now_ns) is not Verdict.SAME:
+    if claim.fingerprint and not claim.start_ids:
+        # The lineage is lost, or the state was copied before the agent first saved one.
+        if _has_other_fingerprint(claim, node.current_machine):
+            raise duplicate_error(node)
+    elif classify(node, claim, now_ns) is not Verdict.SAME:
         raise duplicate_error(node)
