@@ -5,10 +5,10 @@ All functions block and operate on the calling thread's network namespace.
 
 from __future__ import annotations
 
-from typing import Any
-
-from pyroute2 import IPRoute
-from pyroute2.netlink.exceptions import NetlinkError
+import socket
+import struct
+import sys
+from collections.abc import Iterator
 
 from skep.netproxy.kernel.ingress.core.return_routes import (
     NO_ROUTING,
@@ -19,9 +19,26 @@ from skep.netproxy.kernel.ingress.core.return_routes import (
     Rule,
     changes,
 )
+from skep.netproxy.kernel.links.adapters.messages import CREATE, EXCL, NEW_ROUTE, REPLACE
 from skep.netproxy.kernel.nft.core.writer import UDP
+from skep.netproxy.linux.netlink import (
+    HEADER_BYTES,
+    Message,
+    Netlink,
+    attribute,
+    attributes,
+    message,
+)
 
-_AF_INET = 2
+# The numbers and layouts are from linux/rtnetlink.h and linux/fib_rules.h.
+_DEL_ROUTE, _GET_ROUTE, _NEW_RULE, _DEL_RULE, _GET_RULE = 25, 26, 32, 33, 34
+# Family, source prefix length, a route's protocol, and a route's type or a rule's action.
+_FIELDS = struct.Struct("=BxBxxBxB4x")
+_UNICAST = _TO_TABLE = 1
+_TABLE = 15
+_GATEWAY, _METRICS, _METRIC_MTU = 5, 8, 2
+_SOURCE, _PRIORITY, _MARK, _SUPPRESSED_LENGTH = 2, 6, 10, 14
+_RULE_PROTOCOL, _IP_PROTOCOL, _SOURCE_PORTS = 21, 22, 23
 _NO_ADDRESS = "0.0.0.0"
 
 
@@ -30,23 +47,22 @@ def add_routing(desired: Routing) -> Routing:
 
     Raises OSError on failure.
     """
-    with IPRoute() as links:
-        added, stale = changes(_routing(links), desired)
-        for table, gateway in added.gateways.items():
-            _route(links, "replace", table, gateway=gateway)
-        for rule in added.rules:
-            _rule(links, "add", rule)
+    with Netlink() as netlink:
+        current = Routing(frozenset(_read_rules(netlink)), dict(_read_gateways(netlink)))
+        added, stale = changes(current, desired)
+        netlink.execute(
+            [_route(NEW_ROUTE, CREATE | REPLACE, *route) for route in added.gateways.items()]
+        )
+        netlink.execute([_rule(_NEW_RULE, CREATE | EXCL, rule) for rule in added.rules])
     return stale
 
 
 def remove_routing(stale: Routing) -> None:
     """Remove the given rules and routes. Raises OSError on failure."""
     if stale != NO_ROUTING:
-        with IPRoute() as links:
-            for rule in stale.rules:
-                _rule(links, "del", rule)
-            for table in stale.gateways:
-                _route(links, "del", table)
+        with Netlink() as netlink:
+            netlink.execute([_rule(_DEL_RULE, 0, rule) for rule in stale.rules])
+            netlink.execute([_route(_DEL_ROUTE, 0, *route) for route in stale.gateways.items()])
 
 
 def clear_routing() -> None:
@@ -54,68 +70,62 @@ def clear_routing() -> None:
     remove_routing(add_routing(NO_ROUTING))
 
 
-def _routing(links: Any) -> Routing:
-    """Return Skep's rules and routes, identified by their routing protocol number."""
-    rules = frozenset(
-        _read_rule(rule)
-        for rule in links.get_rules(family=_AF_INET)
-        if rule.get_attr("FRA_PROTOCOL") == ROUTE_PROTOCOL
-        and rule.get_attr("FRA_PRIORITY") in RULE_PRIORITIES
-    )
-    gateways = {
-        int(route.get_attr("RTA_TABLE")): Gateway(
-            str(route.get_attr("RTA_GATEWAY")), route.get_nested("RTA_METRICS", "RTAX_MTU") or 0
-        )
-        for route in links.get_routes(family=_AF_INET, proto=ROUTE_PROTOCOL)
-        if route["proto"] == ROUTE_PROTOCOL
-    }
-    return Routing(rules, gateways)
+def _read_rules(netlink: Netlink) -> Iterator[Rule]:
+    """Yield Skep's rules, identified by their routing protocol number."""
+    for values in _dump(netlink, _GET_RULE):
+        priority = _decode(values.get(_PRIORITY, b""))
+        if values.get(_RULE_PROTOCOL) == bytes((ROUTE_PROTOCOL,)) and priority in RULE_PRIORITIES:
+            source = socket.inet_ntoa(values[_SOURCE]) if _SOURCE in values else None
+            yield Rule(
+                priority=priority,
+                table=_decode(values[_TABLE]),
+                mark=_decode(values.get(_MARK, b"")) or None,
+                source=None if source == _NO_ADDRESS else source,
+                udp_port=_decode(values.get(_SOURCE_PORTS, b"")[:2]) or None,
+                is_sourceless=source == _NO_ADDRESS,
+                has_no_default=values.get(_SUPPRESSED_LENGTH) == bytes(4),
+            )
 
 
-def _read_rule(message: Any) -> Rule:
-    source, ports = message.get_attr("FRA_SRC"), message.get_attr("FRA_SPORT_RANGE")
-    is_sourceless = source == _NO_ADDRESS
-    return Rule(
-        priority=message.get_attr("FRA_PRIORITY"),
-        table=message.get_attr("FRA_TABLE"),
-        mark=message.get_attr("FRA_FWMARK"),
-        source=None if is_sourceless else source,
-        udp_port=None if ports is None else int(ports.partition(":")[0]),
-        is_sourceless=is_sourceless,
-        has_no_default=message.get_attr("FRA_SUPPRESS_PREFIXLEN") == 0,
-    )
+def _read_gateways(netlink: Netlink) -> Iterator[tuple[int, Gateway]]:
+    """Yield Skep's routes with their tables. The kernel filters them by protocol."""
+    for values in _dump(netlink, _GET_ROUTE, ROUTE_PROTOCOL):
+        if _GATEWAY in values:
+            mtu = _decode(dict(attributes(values.get(_METRICS, b""))).get(_METRIC_MTU, b""))
+            yield _decode(values[_TABLE]), Gateway(socket.inet_ntoa(values[_GATEWAY]), mtu)
 
 
-def _rule(links: Any, command: str, rule: Rule) -> None:
-    fields: dict[str, Any] = {}
+def _dump(netlink: Netlink, number: int, protocol: int = 0) -> Iterator[dict[int, bytes]]:
+    for response in netlink.dump(message(number, 0, _FIELDS.pack(socket.AF_INET, 0, protocol, 0))):
+        yield dict(attributes(response[HEADER_BYTES + _FIELDS.size :]))
+
+
+def _rule(number: int, flags: int, rule: Rule) -> Message:
+    body = _encode(_PRIORITY, rule.priority) + _encode(_TABLE, rule.table)
+    body += attribute(_RULE_PROTOCOL, bytes((ROUTE_PROTOCOL,)))
     if rule.mark is not None:
-        fields["fwmark"] = rule.mark
-    if rule.source is not None or rule.is_sourceless:
-        fields |= {"src": rule.source or _NO_ADDRESS, "src_len": 32}
+        body += _encode(_MARK, rule.mark)
+    if source := _NO_ADDRESS if rule.is_sourceless else rule.source:
+        body += attribute(_SOURCE, socket.inet_aton(source))
     if rule.udp_port is not None:
-        fields |= {"ip_proto": UDP, "sport_range": f"{rule.udp_port}:{rule.udp_port}"}
+        body += attribute(_IP_PROTOCOL, bytes((UDP,)))
+        body += attribute(_SOURCE_PORTS, struct.pack("=HH", rule.udp_port, rule.udp_port))
     if rule.has_no_default:
-        fields["suppress_prefixlen"] = 0
-    try:
-        links.rule(
-            command,
-            family=_AF_INET,
-            priority=rule.priority,
-            table=rule.table,
-            protocol=ROUTE_PROTOCOL,
-            **fields,
-        )
-    except NetlinkError as error:
-        raise OSError(error.code, f"failed to {command} routing rule {rule}: {error}") from None
+        body += _encode(_SUPPRESSED_LENGTH, 0)
+    fields = _FIELDS.pack(socket.AF_INET, 32 if source else 0, 0, _TO_TABLE)
+    return message(number, flags, fields, body)
 
 
-def _route(links: Any, command: str, table: int, gateway: Gateway | None = None) -> None:
-    fields: dict[str, Any] = {} if gateway is None else {"gateway": gateway.address}
-    if gateway is not None and gateway.mtu:
-        fields["metrics"] = {"mtu": gateway.mtu}
-    try:
-        links.route(command, dst="0.0.0.0/0", table=table, proto=ROUTE_PROTOCOL, **fields)
-    except NetlinkError as error:
-        raise OSError(
-            error.code, f"failed to {command} the route in table {table}: {error}"
-        ) from None
+def _route(number: int, flags: int, table: int, gateway: Gateway) -> Message:
+    body = _encode(_TABLE, table) + attribute(_GATEWAY, socket.inet_aton(gateway.address))
+    if gateway.mtu:
+        body += attribute(_METRICS, _encode(_METRIC_MTU, gateway.mtu))
+    return message(number, flags, _FIELDS.pack(socket.AF_INET, 0, ROUTE_PROTOCOL, _UNICAST), body)
+
+
+def _encode(number: int, value: int) -> bytes:
+    return attribute(number, value.to_bytes(4, sys.byteorder))
+
+
+def _decode(value: bytes) -> int:
+    return int.from_bytes(value, sys.byteorder)

@@ -6,9 +6,6 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from pyroute2 import WireGuard
-from pyroute2.netlink.exceptions import NetlinkError
-
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.wireguard.core import (
@@ -49,6 +46,9 @@ class KernelDriver:
 
 def _in_tunnel(sandbox: Sandbox, work: Callable[[Any], T]) -> T:
     """Run `work` with a pyroute2 WireGuard socket in the tunnel namespace. Raises OSError."""
+    # Imported lazily, because it uses 9 MB and only nodes with encrypted networks need it.
+    from pyroute2 import WireGuard
+    from pyroute2.netlink.exceptions import NetlinkError
 
     def open_and_work() -> T:
         try:
