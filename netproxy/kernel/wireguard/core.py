@@ -28,7 +28,7 @@ def clamp(secret: bytes) -> bytes:
 
 def public_key(private: bytes) -> bytes:
     """Derive the public key from a private key."""
-    # Imported lazily, because only nodes with encrypted networks need it.
+    # Imported lazily, so that netproxy can leave it to a child process.
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import logging
 import os
 import socket
 import ssl
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
@@ -23,6 +21,7 @@ from skep.domain.messages.endpoints import RouterFiles
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
+from skep.netproxy.router.adapters.default_certificate import self_signed
 from skep.netproxy.router.core import headertimeout
 from skep.netproxy.router.core.requests import parse_request_counts
 from skep.netproxy.router.core.services import (
@@ -338,36 +337,3 @@ def _insecure_tls_context() -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
-
-
-# The default certificate, for hostnames without a certificate. Traefik would otherwise generate one
-# on every start, and respond with 404 until it is done.
-
-SELF_SIGNED_LIFETIME = datetime.timedelta(days=3650)
-SELF_SIGNED_NAME = "no certificate for this name"
-
-
-def self_signed() -> tuple[str, str]:
-    """Generate a self-signed certificate, and return it and its private key in PEM format."""
-    # Imported lazily because it uses 7 MB and only nodes with a router need it.
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, SELF_SIGNED_NAME)])
-    now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC)
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=1))
-        .not_valid_after(now + SELF_SIGNED_LIFETIME)
-        .sign(key, hashes.SHA256())
-    )
-    pem = serialization.Encoding.PEM
-    plain = serialization.NoEncryption()
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain)
-    return certificate.public_bytes(pem).decode(), private.decode()

@@ -18,6 +18,7 @@ import shutil
 import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Protocol
 
@@ -33,7 +34,7 @@ from skep.netproxy.kernel.wireguard.adapters.kernel import KernelDriver
 from skep.netproxy.kernel.wireguard.adapters.port import ListenPort
 from skep.netproxy.kernel.wireguard.adapters.program import PROGRAM, Unresponsive, UserspaceDriver
 from skep.netproxy.kernel.wireguard.core import Change, Device, Tunnel, TunnelPeer
-from skep.netproxy.linux import netns
+from skep.netproxy.linux import keyprocess, netns
 from skep.netproxy.linux.netlink import Netlink
 from skep.runtime import quarantine
 from skep.runtime.env import Env
@@ -77,10 +78,10 @@ class Encryption:
     private_key: bytes = field(default=b"", repr=False)
     unavailable_reason: str = "support was not checked"
 
-    @property
+    @cached_property
     def public_key(self) -> bytes | None:
         """The node's public key, or None if encryption is unavailable."""
-        return core.public_key(self.private_key) if self.driver is not None else None
+        return None if self.driver is None else keyprocess.run(core.public_key, self.private_key)
 
     @property
     def note(self) -> str:
