@@ -270,6 +270,7 @@ def _relay_config(options: Options) -> RelayConfig:
         host="" if options.plane == "kernel" else parse_host(options.address),
         connection_limit=connection_limit(),
         workers=options.relay_workers or default_workers(),
+        start_on_demand=options.plane == "kernel",
     )
 
 

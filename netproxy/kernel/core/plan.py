@@ -324,12 +324,8 @@ class Planner:
 
 
 def _is_translated(listener: Listener) -> bool:
-    """Return whether the kernel serves a listener's port.
-
-    The kernel does not handle PROXY headers, and its rules apply to all of the node's addresses.
-    """
-    has_header = listener.sends_proxy or listener.accepts_proxy
-    return listener.host == ANY_HOST and not (has_header or listener.is_shared)
+    """Return whether the kernel serves a listener's port."""
+    return listener.host == ANY_HOST and not listener.needs_relay
 
 
 def _ingress_port(listener: Listener) -> IngressPort:

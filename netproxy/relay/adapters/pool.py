@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from skep.domain.address import format_address
@@ -64,6 +64,10 @@ class RelayConfig:
     workers: int = 1
     report_period_s: float = 1.0
     """Interval at which workers report their counters."""
+    start_on_demand: bool = False
+    """Start the workers only for the first client, unless a listener `needs_relay`. In the kernel
+    data plane, other listeners get only IPv6 and loopback clients.
+    """
 
 
 class Relay:
@@ -98,14 +102,13 @@ class Relay:
         for worker in self._workers.values():
             worker.send_listeners([(to, self._sockets.get(worker.number, to)) for to in opened])
         if not self._supervisors:
-            for number in range(self.config.workers):
-                self._start(number)
-                self._supervisors.append(
-                    self._env.spawn(f"relay-{number}", self._supervise(number))
-                )
+            if self.config.start_on_demand and not any(item.needs_relay for item in listeners):
+                self._watch_sockets(opened)
+            else:
+                self._start_all()
         # All workers apply the change concurrently.
         pending = [(worker, worker.send_apply(change)) for worker in self._workers.values()]
-        missing = set(range(self.config.workers)) - self._workers.keys()
+        missing = set(range(self.worker_count)) - self._workers.keys()
         errors += [f"{WORKER_ERROR_PREFIX}{number} is not running" for number in sorted(missing)]
         waiters = [self._env.spawn("apply", self._wait_for_ack(*item)) for item in pending]
         if waiters:
@@ -128,7 +131,8 @@ class Relay:
     @property
     def worker_count(self) -> int:
         """The desired number of workers."""
-        return self.config.workers
+        is_dormant = self.config.start_on_demand and not self._supervisors
+        return 0 if is_dormant else self.config.workers
 
     @property
     def worker_pids(self) -> tuple[int, ...]:
@@ -140,6 +144,7 @@ class Relay:
             return
         until = self._env.now() + drain_s
         self._is_closing = True
+        self._unwatch_sockets(self._sockets.addresses)
         for worker in self._workers.values():
             worker.control.send(Drain())
         pending = [(worker, worker.send_apply(Apply())) for worker in self._workers.values()]
@@ -161,6 +166,7 @@ class Relay:
         """Open and close listening sockets to match the plan, and return the new addresses."""
         for address in self._sockets.addresses:
             if address not in self._plan.listeners:
+                self._unwatch_sockets((address,))
                 self._sockets.close(address)
                 log.info("listener=%s state=closed", _format_key(address))
         opened = []
@@ -186,6 +192,26 @@ class Relay:
         return ""
 
     # ---------------------------------------------------------------------------------- workers
+
+    def _watch_sockets(self, addresses: Iterable[Key]) -> None:
+        """Start the workers when a client arrives. Meanwhile, it waits in its socket's queue."""
+        for fd in self._list_fds(addresses):
+            asyncio.get_running_loop().add_reader(fd, self._start_all)
+
+    def _unwatch_sockets(self, addresses: Iterable[Key]) -> None:
+        for fd in self._list_fds(addresses):
+            asyncio.get_running_loop().remove_reader(fd)
+
+    def _list_fds(self, addresses: Iterable[Key]) -> Iterator[int]:
+        for address in addresses:
+            for number in range(self.config.workers):
+                yield self._sockets.get(number, address).fileno()
+
+    def _start_all(self) -> None:
+        self._unwatch_sockets(self._sockets.addresses)
+        for number in range(self.config.workers):
+            self._start(number)
+            self._supervisors.append(self._env.spawn(f"relay-{number}", self._supervise(number)))
 
     def _start(self, number: int) -> None:
         """Try to start a worker, and send it the full state."""

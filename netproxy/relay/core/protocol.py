@@ -66,6 +66,14 @@ class Listener(Struct, frozen=True, kw_only=True):
     """Whether other nodes on this machine also listen on the address, which may not exist yet."""
 
     @property
+    def needs_relay(self) -> bool:
+        """Whether the relay serves all clients, even in the kernel data plane.
+
+        The kernel does not handle PROXY headers, and its rules apply to all of a node's addresses.
+        """
+        return bool(self.sends_proxy) or self.accepts_proxy or self.is_shared
+
+    @property
     def key(self) -> Key:
         """The address and protocol that identify this listener."""
         return Key(self.host, self.port, self.protocol)

@@ -56,13 +56,16 @@ async def serve(relay: Relay, *listeners: Listener) -> tuple[str, ...]:
 
 
 @asynccontextmanager
-async def running_relay(workers: int = 1, limit: int = 1000) -> AsyncIterator[Relay]:
+async def running_relay(
+    workers: int = 1, limit: int = 1000, *, start_on_demand: bool = False
+) -> AsyncIterator[Relay]:
     config = RelayConfig(
         node_id=NodeId("a"),
         host=fresh_host(),
         connection_limit=limit,
         workers=workers,
         report_period_s=REPORT_PERIOD_S,
+        start_on_demand=start_on_demand,
     )
     relay = Relay(make_env(MemoryTransport({}), MemoryDisk()), config)
     try:
@@ -89,6 +92,32 @@ def is_running(pid: int) -> bool:
     except ProcessLookupError:
         return False
     return True
+
+
+def test_workers_start_for_the_first_clients_and_lose_none() -> None:
+    async def scenario() -> None:
+        task = await FakeTask("t1", "a").start()
+        async with running_relay(2, start_on_demand=True) as relay, asyncio.timeout(DEADLINE_S):
+            # The second listener reuses the descriptors of the first.
+            for listeners in ([web()], [], [web()], [web(task)]):
+                assert await serve(relay, *listeners) == ()
+            assert (relay.worker_count, len(relay.worker_pids)) == (0, 0)
+            for client in [socket.create_connection(ingress(relay)) for _ in range(20)]:
+                assert await first_bytes(client) == b"t1\n"
+            assert (relay.worker_count, len(relay.worker_pids)) == (2, 2)
+        await task.stop()
+
+    run("uvloop", scenario())
+
+
+def test_workers_start_immediately_for_a_port_that_depends_on_them() -> None:
+    async def scenario() -> None:
+        async with running_relay(start_on_demand=True) as relay, asyncio.timeout(DEADLINE_S):
+            assert await serve(relay, web()) == ()
+            assert await serve(relay, replace(web(), sends_proxy="v1")) == ()
+            assert len(relay.worker_pids) == 1
+
+    run("uvloop", scenario())
 
 
 def test_killed_worker_is_replaced_and_no_waiting_client_is_lost() -> None:
