@@ -11,6 +11,7 @@ code is lost when the launcher restarts.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import errno
 import gc
@@ -26,7 +27,15 @@ from skep.worker.engine.process.adapters import programs
 
 
 def main() -> None:
-    """Serve requests until terminated by a signal."""
+    """Serve requests until terminated by a signal, or until the idle timeout."""
+    parser = argparse.ArgumentParser(prog="skep-launcher")
+    parser.add_argument(
+        "--idle-timeout",
+        type=float,
+        metavar="SECONDS",
+        help="exit after this long without a request; requires socket activation",
+    )
+    idle_timeout_s = parser.parse_args().idle_timeout
     listening = socket.socket(fileno=os.dup(0))
     with open(os.devnull) as devnull:
         os.dup2(devnull.fileno(), 0)
@@ -38,8 +47,8 @@ def main() -> None:
     log = create_rejection_log("skep.worker.launcher")
     rejections, reporting = socket.socketpair(type=socket.SOCK_DGRAM)
     gc.freeze()
-    while True:
-        if rejections in select.select((rejections, listening), (), ())[0]:
+    while ready := select.select((rejections, listening), (), (), idle_timeout_s)[0]:
+        if rejections in ready:
             reason = rejections.recv(LINE_LIMIT).decode(errors="replace")
             log.warning("request rejected why=%s", reason)
             continue

@@ -270,7 +270,9 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
 
     machine("dpkg", "--install", f"/root/skep_{first}.deb")
     after = machine.pids()
-    assert all(after[unit] not in ("0", before[unit]) for unit in UNITS), (before, after)
+    # The launcher exits when it is idle.
+    running = [unit for unit in UNITS if unit != "skep-launcher" or after[unit] != "0"]
+    assert all(after[unit] not in ("0", before[unit]) for unit in running), (before, after)
     assert machine("skep", "version") == f"skep {first}\n"
 
     wait_until(
@@ -281,6 +283,10 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
     assert machine("skep", "version") == f"skep {second}\n"
     assert "already" in machine("skep", "upgrade", f"/root/skep_{second}.deb", "--all")
     assert task_pid() == task, "the task did not survive the upgrade"
+
+    wait_until("the idle launcher has exited", lambda: machine.pids()["skep-launcher"] == "0")
+    assert task_pid() == task, "the task did not survive the launcher"
+    assert machine("skep", "exec", "web.1", "--", "echo", "started").strip() == "started"
 
     # Disabled units stay disabled.
     machine("systemctl", "stop", "skep-agent")

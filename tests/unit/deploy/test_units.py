@@ -53,7 +53,8 @@ def test_unit_starts_an_existing_module_and_always_restarts(name: str) -> None:
     service = unit["Service"]
     assert f" -m {UNITS[name]}" in service["ExecStart"]
     assert importlib.util.find_spec(UNITS[name]) is not None
-    assert service["Restart"] == "always"
+    is_socket_activated = (UNITS_DIR / f"{name}.socket").exists()
+    assert service["Restart"] == ("on-failure" if is_socket_activated else "always")
     # With a start limit, "start request repeated too quickly" would take the node down permanently.
     assert unit["Unit"]["StartLimitIntervalSec"] == "0"
 

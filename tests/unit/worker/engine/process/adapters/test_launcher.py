@@ -7,11 +7,14 @@ import contextlib
 import errno
 import os
 import resource
+import select
+import signal
 import socket
 import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -59,13 +62,19 @@ class Launcher:
         self._listening.listen()
         self.start()
 
-    def start(self) -> None:
-        command = (*self._prefix, sys.executable, "-P", "-m", "skep.worker.launcher")
+    def start(self, *flags: str) -> None:
+        command = (*self._prefix, sys.executable, "-P", "-m", "skep.worker.launcher", *flags)
         self._running = subprocess.Popen(command, stdin=self._listening.fileno())
 
     def stop(self) -> None:
         self._running.terminate()
         self._running.wait()
+
+    def await_request(self) -> None:
+        assert select.select([self._listening], [], [], 60)[0]
+
+    def wait(self) -> int:
+        return self._running.wait(60)
 
     def close(self) -> None:
         self.stop()
@@ -195,6 +204,23 @@ def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> Non
         assert program.stat().st_mode & 0o7777 == 0o4755
 
     asyncio.run(body())
+
+
+def test_idle_launcher_exits_and_its_process_still_reports(launcher: Launcher) -> None:
+    launcher.stop()
+    # As with socket activation, the request is already waiting when the launcher starts.
+    with ThreadPoolExecutor(1) as thread:
+        starting = thread.submit(
+            start, launcher.path, Program(argv=("/bin/sleep", "600")), (0, 1, 2)
+        )
+        launcher.await_request()
+        launcher.start("--idle-timeout", "0.01")
+        process = starting.result()
+    try:
+        assert launcher.wait() == 0
+    finally:
+        os.kill(process.pid, signal.SIGTERM)
+    assert process.reap() == -signal.SIGTERM
 
 
 def test_start_fails_without_launcher(tmp_path: Path) -> None:
