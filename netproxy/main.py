@@ -56,6 +56,7 @@ from skep.netproxy.endpoint_watcher.actor import (
 )
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
+from skep.netproxy.linux import malloc
 from skep.netproxy.linux.exchange import ExchangeRunner
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
@@ -326,6 +327,7 @@ async def _listen(env: Env, address: str, service: Service) -> Listener | None:
 def main(arguments: list[str] | None = None) -> int:
     """Parse the options, run netproxy, and return the exit status."""
     configure_logging()
+    malloc.fix_thresholds()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)
         runner = asyncio.Runner(loop_factory=_loop_factory(options.loop))

@@ -1,0 +1,20 @@
+"""Makes the C library return large, temporary buffers to the kernel.
+
+By default, glibc raises its thresholds to fit the largest buffer that was ever freed; see
+mallopt(3). Each thread that has used libnftables or read a BPF map then retains several megabytes.
+"""
+
+from __future__ import annotations
+
+import ctypes
+
+# Larger than the buffers for socket reads, which are frequent and must stay cheap.
+THRESHOLD_BYTES = 512 * 1024
+_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
+
+
+def fix_thresholds() -> None:
+    """Set constant thresholds for this process. Does nothing without glibc."""
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        for parameter in (_TRIM_THRESHOLD, _MMAP_THRESHOLD):
+            mallopt(parameter, THRESHOLD_BYTES)
