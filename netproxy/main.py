@@ -78,6 +78,8 @@ log = logging.getLogger("skep.netproxy")
 # Long enough for in-flight requests to finish, even on a busy machine. If connections stay open,
 # published ports are unavailable for this long.
 DRAIN_S = 2.0
+# Stall detection is not urgent, because this process forwards no traffic.
+STALLS_PERIOD_S = 1.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -159,7 +161,7 @@ async def serve(options: Options) -> int:
     metrics = Metrics(progress, relay, supervisor, plane.stats)
     REGISTRY.register(metrics)
     _serve_metrics(options, credentials)
-    watch = telemetry.watch_loop(env)
+    watch = telemetry.watch_loop(env, STALLS_PERIOD_S)
     supervisor.start()
     router = await _serve_router(options, network, plane.dataplane.addressing, metrics)
 
