@@ -125,6 +125,10 @@ def test_removal_that_would_lose_quorum_is_rejected(alone: LocalCluster) -> None
     alone.kill(first)
     status = alone.skep("cluster", "status")
     assert "no leader: 1 of 3 voting managers are reachable, but quorum requires 2" in status
+    # After a restart without a quorum, a manager cannot apply its log.
+    alone.kill(healthy)
+    alone.start(healthy)
+    assert "no leader" in alone.skep("cluster", "status")
     alone.start(first)
     eventually(lambda: alone.run("manager", "rm", dead).returncode == 0, SOON_S, "removed")
     assert set(managers(alone)) == {first, healthy}

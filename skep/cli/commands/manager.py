@@ -161,7 +161,9 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
         for view in snapshot.managers:
             if view.metrics and view.metrics.disk_problem:
                 output.note(f"skep: warning: {view.metrics.disk_problem}")
-        if (await cluster.info(allow_stale=True)).is_paused:
+        # Without a leader, a manager that has restarted may have no database to read.
+        has_leader = any(view.node_id == snapshot.leader_id for view in snapshot.managers)
+        if has_leader and (await cluster.info(allow_stale=True)).is_paused:
             output.note(PAUSED_NOTICE)
     if is_table and (warning := core.even_warning(managers.voters(snapshot.managers))):
         output.note(warning)
