@@ -18,9 +18,11 @@ RUN set -e; \
 
 FROM base AS installed
 COPY wheels /wheels
+# Unlike pip, compile on all CPUs. Like pip, skip files that are meant for other Python versions.
 RUN python3 -m venv /opt/skep && \
-    /opt/skep/bin/pip -q install --no-index --no-deps --require-hashes --find-links /wheels -r /wheels/requirements.txt && \
-    /opt/skep/bin/pip -q uninstall -y pip setuptools
+    /opt/skep/bin/pip -q install --no-compile --no-index --no-deps --require-hashes --find-links /wheels -r /wheels/requirements.txt && \
+    /opt/skep/bin/pip -q uninstall -y pip setuptools && \
+    { /opt/skep/bin/python -m compileall -qq -j 0 /opt/skep/lib || true; }
 
 FROM base
 COPY --from=installed /opt/skep /opt/skep

@@ -101,7 +101,7 @@ JOBS = {
         _trust_reported_state, "taking-turns", range(10), ("while it is running",)
     ),
     "a run waits for the previous run's tasks": Ablation(
-        _overlap_runs, "taking-turns", range(21, 31), ("starts alongside",)
+        _overlap_runs, "taking-turns", range(24, 34), ("starts alongside",)
     ),
     "a lost job is retried only after fencing": Ablation(
         _skip_fencing_delay, "taking-turns", range(1, 9), ("alongside",)
