@@ -11,14 +11,20 @@ from pathlib import Path
 from tests.support.suite import Unavailable
 
 
+def prefix_of(package: str, version: str) -> Path:
+    """Return the directory in which `install` caches a package."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep-tests"
+    return cache / f"conda-{package}-{version}"
+
+
 def install(package: str, version: str, executable: str = "") -> Path:
     """Return the prefix of a package, downloading it on first use.
 
     Raises:
         Unavailable: micromamba is not installed.
     """
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep-tests"
-    prefix = cache / f"conda-{package}-{version}"
+    prefix = prefix_of(package, version)
+    cache = prefix.parent
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / f"{prefix.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -2,7 +2,7 @@
 
 They have the real image names and share one large layer with PostgreSQL, nginx, Redis and the tools
 that health checks call. Binaries that Debian does not package come from upstream builds: Traefik
-from PyPI and Gitea from conda-forge. The scripts in hubscripts/ reproduce the startup behavior of
+and Gitea from conda-forge. The scripts in hubscripts/ reproduce the startup behavior of
 the real images, as far as the documentation relies on it.
 """
 
@@ -13,13 +13,13 @@ import io
 import os
 import shutil
 import subprocess
-import sys
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
 from tests.support.images import Image, image_of, layer_of
 from tests.support.suite import Unavailable, suite_root
+from tests.support.traefik import install_traefik
 
 SUITE = "trixie"
 PACKAGES = (
@@ -132,7 +132,7 @@ def _scripts() -> bytes:
 
 
 def _traefik(common: tuple[bytes, ...]) -> Image:
-    binary = Path(sys.executable).with_name("traefik")
+    binary = Path(install_traefik())
     layer = layer_of({"usr/local/bin/traefik": binary.read_bytes()})
     return image_of(
         (*common, layer), Entrypoint=["/docker-entrypoint.sh"], Cmd=["traefik"], Env=[_PATH]

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 from tests.pages import text
 from tests.support.local_cluster import ROOT, eventually
+from tests.support.traefik import install_traefik
 from tests.topologies.lab.topology import INTERNET, Topology
 
 NAME = "shop.example.org"
@@ -39,7 +37,7 @@ def test_dns_page(topology: Topology) -> None:
         return int(topology.client.configure(script))
 
     assert run(first) == REFUSED
-    m1.skep("ingress", "enable", "--program", str(Path(sys.executable).with_name("traefik")))
+    m1.skep("ingress", "enable", "--program", install_traefik())
     eventually(lambda: run(first) == HTTP_ERROR, WITHIN_S, "status 404")
     m1.deploy("shop", {"services": {"web": SERVICE}})
     assert NAME in m1.skep(*listing.split()[1:])

@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 from tests.pages import text
 from tests.support.dockerd import busybox_files
 from tests.support.local_cluster import ROOT, eventually
+from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.network import Host
 from tests.topologies.lab.peers import download, peer_service
@@ -79,7 +78,7 @@ def test_reboots_drains_and_node_timeout(topology: Topology) -> None:
     m1.skep("init", "--node-timeout", "7s")
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service(deploy={"replicas": 2})}})
-    m1.skep("ingress", "enable", "--program", str(Path(sys.executable).with_name("traefik")))
+    m1.skep("ingress", "enable", "--program", install_traefik())
     all_ready = {"m1": "ready active", "w1": "ready active"}
 
     with ThreadPoolExecutor(1) as pool:

@@ -6,14 +6,13 @@ import contextlib
 import re
 import shutil
 import subprocess
-import sys
 import time
-from pathlib import Path
 
 import pytest
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
+from tests.support.traefik import find_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.network import Host
@@ -304,7 +303,7 @@ def test_routers_reach_tasks_on_both_sides_of_a_nat(topology: Topology) -> None:
         machine.shell(
             f"mount -t tmpfs srv /srv; yes {machine.name} | head -c {TRANSFER_BYTES} >/srv/file"
         )
-    m1.skep("ingress", "enable", "--program", str(Path(sys.executable).with_name("traefik")))
+    m1.skep("ingress", "enable", "--program", find_traefik())
     service = {
         "command": ["/usr/bin/python3", "-m", "http.server", "--directory", "/srv", "8000"],
         "x-http": {"host": "shop.example.org", "port": 8000},
