@@ -101,7 +101,7 @@ COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --gen
 
 lock: setup  ## pin the dependencies in pyproject.toml; ARGS=--upgrade selects the latest versions
 	@cp constraints.txt constraints.new
-	@$(COMPILE) --extra dev --extra ingress --output-file constraints.new $(ARGS) pyproject.toml
+	@$(COMPILE) --extra dev --output-file constraints.new $(ARGS) pyproject.toml
 	@{ echo '# Every package that Skep and its tools need, pinned by hash. Made by `make lock`; do not edit.'; \
 	  cat constraints.new; } > constraints.txt
 	@cp deploy/site/constraints.txt constraints.new
