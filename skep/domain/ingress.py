@@ -7,9 +7,10 @@ certificate is also a secret with the `HOST` label.
 
 from __future__ import annotations
 
-from skep.domain.base import lookup
+from skep.domain.base import SECOND_NS, lookup
 from skep.domain.rows.objects import Secret
-from skep.domain.spec.service import ServiceMode, ServiceSpec
+from skep.domain.spec.probes import ProbeTarget
+from skep.domain.spec.service import HealthCheck, ServiceMode, ServiceSpec
 
 INGRESS_LABELS = "skep.ingress."
 """The common prefix of the labels in this module."""
@@ -40,6 +41,7 @@ SERVICE_NAME = "ingress"
 NODE_LABEL = "skep.ingress"
 # The name and port of the router's node-local health check entry point.
 PING, PING_PORT = "ping", 7419
+PING_PROBE = ProbeTarget(PING_PORT, "http", "/ping")
 # The path on that entry point that returns the digest of the router's most recently loaded service
 # list.
 APPLIED_PATH = "/applied/"
@@ -54,6 +56,31 @@ def is_router(spec: ServiceSpec) -> bool:
     return (
         lookup(spec.labels, ROUTER) is not None and spec.task.run.container.network_mode == "host"
     )
+
+
+def default_check(program: str, address_flag: str) -> HealthCheck:
+    """Return the health check in the router's spec. `address_flag` sets the `PING` address.
+
+    Agents replace this check with `PING_PROBE` (see `skep.worker.core.health`). They recognize it
+    by its value, so it must not change. It is a command because 0.2.0 agents cannot run built-in
+    probes.
+    """
+    return HealthCheck(
+        test=("CMD", program, "healthcheck", f"--ping.entryPoint={PING}", address_flag),
+        interval_ns=10 * SECOND_NS,
+        timeout_ns=5 * SECOND_NS,
+        start_period_ns=30 * SECOND_NS,
+        start_interval_ns=SECOND_NS,
+    )
+
+
+def has_default_check(spec: ServiceSpec) -> bool:
+    """Return whether a service is the router, and no admin has changed its health check."""
+    check = spec.task.run.health
+    if check is None or len(check.test) < 2 or not is_router(spec):
+        return False
+    program, flag = check.test[1], check.test[-1]
+    return flag.endswith(f":{PING_PORT}") and check == default_check(program, flag)
 
 
 def survives_drain(spec: ServiceSpec) -> bool:

@@ -89,6 +89,7 @@ SCENARIOS = {
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
     "notifications": "tests.sim.scenarios.notifications:notifications",
+    "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
     "failing-relays": "tests.sim.scenarios.relays:failing_relays",
     "preflight": "tests.sim.scenarios.preflight:preflight",

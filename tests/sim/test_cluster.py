@@ -174,6 +174,7 @@ STEPS = (
     "stacks",
     "notifications",
     "staggered-kills",
+    "unresponsive-routers",
     "failing-relays",
     "preflight",
     "standby",

@@ -9,6 +9,7 @@ only by the task's removal. Results are sent to the agent as events.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import shlex
 from collections.abc import Callable, Coroutine, Mapping
@@ -28,6 +29,7 @@ from skep.worker.core.events import (
     TaskEvent,
 )
 from skep.worker.core.final_status import ERROR_LIMIT
+from skep.worker.core.health import builtin_equivalent
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
 from skep.worker.core.stopping import has_confined_hooks, policy_of
 from skep.worker.engine.network import TaskNetwork
@@ -124,8 +126,7 @@ class EngineCalls:
             case Call.WAIT:
                 return await engine.wait(task_id)
             case Call.PROBE | Call.READY_PROBE | Call.LEADER_PROBE:
-                assert effect.health is not None, task_id
-                return await engine.probe(task_id, effect.health)
+                return await self._probe(engine, effect)
             case Call.PREPARE:
                 return await self._prepare(engine, effect)
             case Call.PRE_START | Call.POST_START | Call.PRE_STOP:
@@ -138,6 +139,15 @@ class EngineCalls:
             case Call.REMOVE:
                 await engine.remove(task_id, *effect.retained_volumes)
         return None
+
+    async def _probe(self, engine: Engine, effect: StartCall) -> str | Healthy | None:
+        task_id, check = effect.assignment.task.id, effect.health
+        assert check is not None, task_id
+        if effect.call is Call.PROBE and (probe := builtin_equivalent(check, effect.assignment)):
+            # An agent that is not root cannot inspect a container's sockets, and runs the command.
+            with contextlib.suppress(Retryable):
+                return await engine.probe(task_id, probe)
+        return await engine.probe(task_id, check)
 
     async def _prepare(self, engine: Engine, effect: StartCall) -> Prepared | None:
         assignment = effect.assignment

@@ -22,7 +22,13 @@ from skep.domain.spec.service import HealthCheck
 from skep.runtime.backoff import backoff_delay
 from skep.worker.core.events import Call
 from skep.worker.core.final_status import summarize_output
-from skep.worker.core.health import FIRST_CHECK_DELAY_S, HealthTracker, Verdict, check_of
+from skep.worker.core.health import (
+    FIRST_CHECK_DELAY_S,
+    HealthTracker,
+    Verdict,
+    check_of,
+    min_failing_s,
+)
 from skep.worker.engine.protocol import Started
 
 READY_MESSAGE = "ready"
@@ -122,7 +128,11 @@ class TaskChecks:
             # Previous failures count only in a restart loop.
             failures = task.attempt if task.steady_after_ns else 0
             self.health = HealthTracker(
-                health, since, is_known_healthy=self.has_passed_health, failures=failures
+                health,
+                since,
+                is_known_healthy=self.has_passed_health,
+                failures=failures,
+                min_failing_s=min_failing_s(assignment),
             )
             status = replace(status, has_image_check=run.health is None or not run.health.has_test)
         if ready is not None:
@@ -177,7 +187,7 @@ class TaskChecks:
     def _record_health(
         self, health: HealthTracker, output: str | None, status: TaskStatus, now: float
     ) -> TaskStatus:
-        verdict, summary = health.record_result(output), summarize_output(output or "")
+        verdict, summary = health.record_result(output, now), summarize_output(output or "")
         if verdict is Verdict.UNHEALTHY:
             message = f"unhealthy: {summary}"
             # A task that awaits its kill must not receive traffic as the leader either.

@@ -11,6 +11,10 @@ elapsed. These early failures do not count, so a task can start as slowly as it 
 Docker leaves unhealthy containers running, so a container that starts more slowly than its check
 allows eventually becomes healthy. Skep replaces it instead, and doubles the startup allowance for
 each task in a restart loop.
+
+The ingress router is unhealthy only after a minute without a response, because replacing a slow
+router interrupts every site on its node. The agent applies this rule, not the spec, so that it also
+covers routers from earlier releases, rollbacks and restored backups without restarting them.
 """
 
 from __future__ import annotations
@@ -18,7 +22,8 @@ from __future__ import annotations
 import enum
 import zlib
 
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.ingress import PING_PROBE, has_default_check
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HealthCheck
@@ -39,6 +44,9 @@ LEADER_WAIT_S = 4.0
 # Without a leader, kills are staggered by slot number, in this many groups.
 FALLBACK_GROUPS = 5
 FALLBACK_INTERVAL_S = 3.0
+ROUTER_MIN_FAILING_S = 60.0
+# Two probes cover that period. A single probe could time out because the whole machine was paused.
+ROUTER_TIMEOUT_NS, ROUTER_RETRIES = 30 * SECOND_NS, 2
 
 
 class Verdict(enum.Enum):
@@ -52,7 +60,21 @@ class Verdict(enum.Enum):
 def check_of(started: Started, assignment: Assignment) -> HealthCheck | None:
     """Return the health check of a started task, or None if it has none."""
     check = started.health or assignment.spec.task.run.health
-    return None if check is None or check.test[:1] in ((), ("NONE",)) else check
+    if check is None or not check.has_test:
+        return None
+    if has_default_check(assignment.spec):
+        return replace(check, timeout_ns=ROUTER_TIMEOUT_NS, retries=ROUTER_RETRIES)
+    return check
+
+
+def builtin_equivalent(check: HealthCheck, assignment: Assignment) -> HealthCheck | None:
+    """Return the built-in probe that replaces a task's health check command, if there is one."""
+    return replace(check, test=PING_PROBE.test) if has_default_check(assignment.spec) else None
+
+
+def min_failing_s(assignment: Assignment) -> float:
+    """Return how long a task's checks must keep failing before it is unhealthy."""
+    return ROUTER_MIN_FAILING_S if has_default_check(assignment.spec) else 0.0
 
 
 def kill_delay_s(task: Task) -> float:
@@ -68,11 +90,18 @@ class HealthTracker:
     """Health state of one task.
 
     `started_at` is the monotonic time at which its process started. If its slot is in a restart
-    loop, `failures` is the number of tasks that failed before it.
+    loop, `failures` is the number of tasks that failed before it. The task is not unhealthy until
+    its checks have been failing for `min_failing_s`.
     """
 
     def __init__(
-        self, check: HealthCheck, started_at: float, *, is_known_healthy: bool, failures: int = 0
+        self,
+        check: HealthCheck,
+        started_at: float,
+        *,
+        is_known_healthy: bool,
+        failures: int = 0,
+        min_failing_s: float = 0.0,
     ) -> None:
         self.check = check
         self._started_at = started_at
@@ -85,7 +114,8 @@ class HealthTracker:
         self._grace_ends_at = started_at + grace_s
         self._is_started = is_known_healthy
         self._failures = 0
-        self._check_started_at = started_at
+        self._check_started_at = self._failing_since = started_at
+        self._min_failing_s = min_failing_s
 
     def record_start(self, now: float) -> None:
         """Record the start of a check."""
@@ -105,7 +135,7 @@ class HealthTracker:
         """Return whether the task has been starting long enough to report failed checks."""
         return not self._is_started and now - self._started_at >= SLOW_START_S
 
-    def record_result(self, output: str | None) -> Verdict:
+    def record_result(self, output: str | None, now: float) -> Verdict:
         """Record the result of the latest check: its output on failure, or None on success."""
         if output is None:
             self._is_started = True
@@ -113,5 +143,9 @@ class HealthTracker:
             return Verdict.HEALTHY
         if not self._is_started and self._check_started_at < self._grace_ends_at:
             return Verdict.UNDECIDED
+        if not self._failures:
+            self._failing_since = self._check_started_at
         self._failures += 1
+        if now - self._failing_since < self._min_failing_s:
+            return Verdict.UNDECIDED
         return Verdict.UNHEALTHY if self._failures >= self.check.retries else Verdict.UNDECIDED

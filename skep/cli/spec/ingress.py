@@ -14,7 +14,6 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.routing import HTTP, HTTPS
 from skep.domain.spec.service import (
     DOCKER,
-    HealthCheck,
     Placement,
     RestartPolicy,
     RunSpec,
@@ -75,13 +74,7 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
         working_dir=directory,
         user="" if shares_machine or is_container else "root",
         stop_grace_ns=GRACE_NS,
-        health=HealthCheck(
-            test=("CMD", program, "healthcheck", f"--ping.entryPoint={ingress.PING}", ping),
-            interval_ns=10 * SECOND_NS,
-            timeout_ns=5 * SECOND_NS,
-            start_period_ns=30 * SECOND_NS,
-            start_interval_ns=SECOND_NS,
-        ),
+        health=ingress.default_check(program, ping),
         mounts=(mount,) if is_container else (),
         container=ContainerSpec(network_mode="host"),
     )

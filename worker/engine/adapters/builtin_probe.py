@@ -7,6 +7,7 @@ import importlib
 import os
 
 from skep.domain.base import SECOND_NS
+from skep.domain.ingress import PING_PROBE
 from skep.domain.spec.probes import ProbeTarget, parse_probe
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Retryable
@@ -20,6 +21,8 @@ from skep.worker.engine.adapters.probe_sockets import (
 from skep.worker.engine.adapters.work import BackgroundWork
 
 _HTTP_MODULE = "skep.worker.engine.adapters.http_probe"
+# The router's response is a few headers and "OK".
+_PING_LIMIT_BYTES = 4096
 
 
 async def run(
@@ -33,7 +36,7 @@ async def run(
     target = parse_probe(*check.test)
     timeout_s = check.timeout_ns / SECOND_NS
     try:
-        if target.scheme:
+        if target.scheme and target != PING_PROBE:
             # Importing aiohttp takes 250 ms and 15 MB, which most agents without Docker never need.
             await work.in_thread(importlib.import_module, _HTTP_MODULE)
         sockets = await _open(work, task, target.port)
@@ -83,6 +86,8 @@ async def _try_addresses(
     failure = _not_listening(target)
     for address, client in sockets.items():
         try:
+            if target == PING_PROBE:
+                return address, await _ping_router(client, address)
             if target.scheme:
                 from skep.worker.engine.adapters.http_probe import get
 
@@ -93,6 +98,22 @@ async def _try_addresses(
         else:
             return address, None
     return "", failure
+
+
+async def _ping_router(client: BoundedSocket, address: str) -> str | None:
+    """Probe the ingress router without aiohttp, which its nodes would otherwise have to load."""
+    loop = asyncio.get_running_loop()
+    await loop.sock_connect(client, (address, PING_PROBE.port))
+    await loop.sock_sendall(client, f"GET {PING_PROBE.path} HTTP/1.0\r\n\r\n".encode())
+    response = b""
+    while len(response) < _PING_LIMIT_BYTES and (
+        chunk := await loop.sock_recv(client, _PING_LIMIT_BYTES)
+    ):
+        response += chunk
+    status = response.partition(b" ")[2][:3]
+    if not status.isdigit():
+        return "the task closed the connection without a valid response"
+    return None if 200 <= int(status) < 400 else f"HTTP status {int(status)}"
 
 
 def _not_listening(target: ProbeTarget) -> str:

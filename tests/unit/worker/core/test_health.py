@@ -24,7 +24,7 @@ def probes(health: HealthTracker, *probes: tuple[float, str | None]) -> list[Ver
     verdicts = []
     for started_at, failure in probes:
         health.record_start(started_at)
-        verdicts.append(health.record_result(failure))
+        verdicts.append(health.record_result(failure, started_at))
     return verdicts
 
 
@@ -110,3 +110,14 @@ def test_startup_time_doubles_after_each_consecutive_failure() -> None:
     # After the first success, the normal retry limit applies.
     health = HealthTracker(check, 0.0, is_known_healthy=False, failures=5)
     assert probes(health, (0.5, None), (1.5, "no"), (2.5, "no")) == [H, U, BAD]
+
+
+def test_checks_must_fail_for_the_minimum_period_without_interruption() -> None:
+    health = HealthTracker(CHECK, 0.0, is_known_healthy=True, min_failing_s=60.0)
+    assert probes(health, *((10.0 * n, "no") for n in range(6)), (60.0, None)) == [U] * 6 + [H]
+    assert probes(health, *((70.0 + 10 * n, "no") for n in range(7))) == [U] * 6 + [BAD]
+
+
+def test_one_long_check_does_not_replace_the_retries() -> None:
+    health = HealthTracker(CHECK, 0.0, is_known_healthy=True, min_failing_s=60.0)
+    assert health.record_result("timed out", 600.0) is U
