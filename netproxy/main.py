@@ -41,7 +41,6 @@ from skep.netproxy.adapters.options import (
     parse_options,
 )
 from skep.netproxy.core import traffic
-from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.probes import Prober
 from skep.netproxy.core.stats import Stats
@@ -72,6 +71,7 @@ from skep.runtime.supervisor import Child, Supervisor
 
 if TYPE_CHECKING:
     from skep.netproxy.kernel.host.adapters.host import Host
+    from skep.netproxy.kernel.host.adapters.router_hold import RouterHold
 
 log = logging.getLogger("skep.netproxy")
 
@@ -94,6 +94,7 @@ class _Plane:
     prober: Prober | None = None
     live_notes: Callable[[], Pairs] = tuple
     host: Host | None = None
+    router_hold: RouterHold | None = None
 
 
 async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
@@ -102,6 +103,7 @@ async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
         # Imported here because it takes 0.1 s and 13 MB to load.
         from skep.netproxy.kernel.adapters.plane import KernelPlane
         from skep.netproxy.kernel.adapters.prober import KernelProber
+        from skep.netproxy.kernel.host.adapters.router_hold import RouterHold
         from skep.netproxy.kernel.wireguard.adapters.device import prepare_encryption
 
         encryption = await prepare_encryption(env)
@@ -115,6 +117,7 @@ async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
             (*notes, (EGRESS_ATTRIBUTE, options.egress_subnet)),
             stats=kernel.stats,
             host=kernel.host,
+            router_hold=RouterHold(options.node_id),
             prober=KernelProber(node_config(options), env.rng.randbytes(8)),
             live_notes=lambda: (
                 *encryption.notes(kernel.find_port_conflict()),
@@ -163,7 +166,7 @@ async def serve(options: Options) -> int:
     _serve_metrics(options, credentials)
     watch = telemetry.watch_loop(env, STALLS_PERIOD_S)
     supervisor.start()
-    router = await _serve_router(options, network, plane.dataplane.addressing, metrics)
+    router = await _serve_router(options, network, plane, metrics)
 
     _connect_checks(network, plane.host, partial(post, RetryReached()))
     background = (
@@ -243,6 +246,8 @@ def _add_handlers(
     network.run_exchange = ExchangeRunner().run
     router_host = "" if options.plane == "kernel" else parse_host(options.address)
     ports = workercalls.RouterPorts(env, router_host, lambda: network.service_ports)
+    if plane.router_hold is not None:
+        ports.on_starting = plane.router_hold.hold
     return workercalls.add_router_ports_handler(calls, ports)
 
 
@@ -278,7 +283,7 @@ def _relay_config(options: Options) -> RelayConfig:
 
 
 async def _serve_router(
-    options: Options, network: NodeNetwork, addressing: Addressing, metrics: Metrics
+    options: Options, network: NodeNetwork, plane: _Plane, metrics: Metrics
 ) -> RouterServer | None:
     """Start the server for the node's ingress router, if one is configured."""
     directory = router_directory(options.attach)
@@ -286,14 +291,16 @@ async def _serve_router(
         return None
     # In a mesh, the node's address may change.
     host = "127.0.0.1" if options.mesh_mtu else parse_host(options.address)
-    router = RouterServer(Path(directory), addressing, host)
+    addressing = plane.dataplane.addressing
+    on_ready = None if plane.router_hold is None else plane.router_hold.release
+    router = RouterServer(Path(directory), addressing, host, on_ready)
     try:
         await router.start()
     except OSError as error:
         # The directory's contents can be regenerated, so a problem with it must not block traffic
         # to other services.
         quarantine.quarantine_path(Path(directory).parent, Path(directory), error)
-        router = RouterServer(Path(directory), addressing, host)
+        router = RouterServer(Path(directory), addressing, host, on_ready)
         await router.start()
     metrics.requests = lambda: router.request_counts
     network.on_applied = router.update

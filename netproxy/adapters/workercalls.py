@@ -115,6 +115,8 @@ class RouterPorts:
         self._host = host
         self._granted = granted
         self._reserver = PortReserver(env, OWNER_UID, ROUTER_PORTS_FILE)
+        self.on_starting: Callable[[tuple[int, ...]], Awaitable[None]] | None = None
+        """Called with the ports of a router that is about to start."""
 
     async def check(self, ports: Iterable[int]) -> str:
         """Return an error message if the router cannot bind `ports`, or "" otherwise."""
@@ -126,6 +128,8 @@ class RouterPorts:
             f"port {port}: {reason}" for port in requested if (reason := self._conflict(port))
         ]
         await self._reserver.save()
+        if requested and not conflicts and self.on_starting is not None:
+            await self.on_starting(requested)
         return "; ".join(conflicts)
 
     def _conflict(self, port: int) -> str:

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import socket
 import ssl
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
@@ -32,6 +34,7 @@ from skep.netproxy.router.core.services import (
     LocalPorts,
     build_listing,
     certificates_file,
+    has_routes,
     targets,
 )
 from skep.runtime import unixsocket
@@ -47,6 +50,8 @@ APPLY_TIMEOUT_S, FIRST_POLL_S, POLL_BACKOFF_FACTOR = 3.0, 0.002, 1.5
 OK = 200
 # How long to wait for a new router to load its certificates and start listening.
 START_TIMEOUT_S, START_POLL_S = 60.0, 0.05
+# While services keep changing, a starting router may be several listings behind.
+RECENT_LISTINGS = 8
 METRICS_PATH, METRICS_TIMEOUT_S = "/metrics", 2.0
 # Delay before removing certificates. A router that exits is replaced within seconds.
 REMOVAL_DELAY_S = 60.0
@@ -55,10 +60,19 @@ REMOVAL_DELAY_S = 60.0
 class RouterServer:
     """Serves the Docker API subset and certificates that the ingress router reads.
 
-    `directory` is the router's directory, and `host` is this node's address.
+    `directory` is the router's directory, and `host` is this node's address. `on_ready` is called
+    whenever a router has connected and has applied its routes.
     """
 
-    def __init__(self, directory: Path, addressing: Addressing, host: str) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        addressing: Addressing,
+        host: str,
+        on_ready: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._on_ready = on_ready
+        self._is_router_node = False
         self._directory = directory
         self._addressing = addressing
         self._hosts = (host, LOOPBACK)
@@ -132,15 +146,20 @@ class RouterServer:
         try:
             async with asyncio.timeout(APPLY_TIMEOUT_S):
                 while self._has_router():
-                    path = self._current().applied_path
-                    for host in self._hosts:
-                        if await _status((host, PING_PORT), path) == OK:
-                            return
+                    if await self._has_applied(self._current().applied_path):
+                        return
                     await asyncio.sleep(pause_s)
                     pause_s = next_delay(pause_s, APPLY_TIMEOUT_S, factor=POLL_BACKOFF_FACTOR)
         except TimeoutError:
             self._is_unresponsive = True
             log.warning("router=unresponsive after=%g s; no longer waiting for it", APPLY_TIMEOUT_S)
+
+    async def _has_applied(self, *paths: str) -> bool:
+        """Return whether the router serves any of these listings' `applied_path`."""
+        for host, path in itertools.product(self._hosts, paths):
+            if await _status((host, PING_PORT), path) == OK:
+                return True
+        return False
 
     async def requests(self) -> tuple[TrafficCount, ...]:
         """Return the router's request counts, or an empty tuple if they are unavailable."""
@@ -163,6 +182,7 @@ class RouterServer:
         if self._removal is not None:
             self._removal.cancel()
             self._removal = None
+        self._is_router_node = files.is_here
         if not files.is_here:
             loop = asyncio.get_running_loop()
             self._removal = loop.call_later(REMOVAL_DELAY_S, self._write, certificates_file(()))
@@ -226,9 +246,32 @@ class RouterServer:
 
         self._routers[reader] = writer
         try:
-            await asyncio.gather(_serve(reader, writer, find), self._limit_headers(reader))
+            await asyncio.gather(_serve(reader, writer, find), self._set_up(reader))
         finally:
             del self._routers[reader]
+
+    async def _set_up(self, router: asyncio.StreamReader) -> None:
+        # This comes first, because the requests of `_limit_headers` are held too.
+        if self._on_ready is not None and await self._wait_for_routes(router):
+            await self._on_ready()
+        await self._limit_headers(router)
+
+    async def _wait_for_routes(self, router: asyncio.StreamReader) -> bool:
+        """Wait until a router has its routes, or for a timeout. Return False if it disconnects."""
+        paths = deque[str](maxlen=RECENT_LISTINGS)
+        try:
+            async with asyncio.timeout(START_TIMEOUT_S):
+                while not (router.at_eof() or router.exception()):
+                    if has_routes(self._snapshot, is_router_node=self._is_router_node):
+                        if (path := self._current().applied_path) not in paths:
+                            paths.appendleft(path)
+                        if await self._has_applied(*paths):
+                            return True
+                    await asyncio.sleep(START_POLL_S)
+        except TimeoutError:
+            log.warning("router=started routes=unconfirmed after=%g s", START_TIMEOUT_S)
+            return True
+        return False
 
     async def _limit_headers(self, router: asyncio.StreamReader) -> None:
         """Wait for a new router, and make its read timeout apply only to request headers."""

@@ -221,6 +221,17 @@ class Target(NamedTuple):
     addresses: tuple[str, ...] = ()
 
 
+def has_routes(snapshot: ClusterSnapshot, *, is_router_node: bool) -> bool:
+    """Return whether a snapshot includes the cluster's routes, of which there may be none.
+
+    Managers send routes only to nodes with a router, before they report `is_router_node`. A saved
+    snapshot may have routes without that report.
+    """
+    if is_router_node and snapshot.version:
+        return True
+    return any(service.router_labels for service in snapshot.services.values())
+
+
 def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Target]:
     """Yield the services that have router labels.
 

@@ -31,6 +31,7 @@ from skep.netproxy.router.core.services import (
     Target,
     build_listing,
     certificates_file,
+    has_routes,
     targets,
 )
 from skep.runtime.unixsocket import short_path
@@ -282,3 +283,10 @@ def test_hung_router_is_waited_for_only_once(
             router[1].close()
 
     asyncio.run(asyncio.wait_for(scenario(), 30.0))
+
+
+def test_missing_routes_are_distinguished_from_no_routes() -> None:
+    assert has_routes(snapshot("here"), is_router_node=False)
+    assert has_routes(ClusterSnapshot(1), is_router_node=True)
+    assert not has_routes(ClusterSnapshot(1), is_router_node=False)
+    assert not has_routes(ClusterSnapshot(), is_router_node=True)

@@ -69,3 +69,22 @@ def test_running_router_does_not_count_as_a_host_process() -> None:
             assert await ports.check((HTTP,)) == f"port {HTTP}: {PORT_IN_USE}"
 
     asyncio.run(scenario())
+
+
+def test_connections_are_held_only_if_a_router_will_start() -> None:
+    held = []
+
+    async def hold(ports: tuple[int, ...]) -> None:
+        held.append(ports)
+
+    async def scenario() -> None:
+        host = fresh_host()
+        ports = RouterPorts(new_env(MemoryDisk()), host, tuple)
+        ports.on_starting = hold
+        for port in (PING_PORT, HTTP):
+            with socket.create_server((host, port)):
+                await ports.check((HTTP,))
+        await ports.check((HTTPS,))
+
+    asyncio.run(scenario())
+    assert held == [(HTTPS,)]

@@ -121,14 +121,14 @@ class Nft:
         if text is not None and (script := change(text, interfaces)):
             self.run(script)
 
-    def has(self, table: str) -> bool:
-        """Return whether an IPv4 table exists. Raises NftFailed."""
-        return self._list(f"counters table ip {table}") is not None
+    def has(self, table: str, family: str = "ip") -> bool:
+        """Return whether a table exists. Raises NftFailed."""
+        return self._list(f"counters table {family} {table}") is not None
 
-    def delete(self, table: str) -> None:
-        """Delete an IPv4 table and its contents. Idempotent. Raises NftFailed."""
-        if self.has(table):
-            self.run(f"delete table ip {table}")
+    def delete(self, table: str, family: str = "ip") -> None:
+        """Delete a table and its contents. Idempotent. Raises NftFailed."""
+        if self.has(table, family):
+            self.run(f"delete table {family} {table}")
 
     def _run_file(self, context: ctypes.c_void_p, script: str) -> int:
         """Run a script from an in-memory file.
