@@ -204,7 +204,8 @@ class EngineHost:
             raise Rejected(f"task {task_id} is not prepared")
         if task.started is not None:
             return
-        if not self.has_namespace(task_id):
+        uses_host_network = task.assignment.spec.task.run.container.network_mode == "host"
+        if not (uses_host_network or self.has_namespace(task_id)):
             raise Retryable("its network is gone")
         steps = per_replica(task.assignment.spec.task.run.pre_start)
         missed = [number for number in range(len(steps)) if task.hooks.get(f"pre_start.{number}")]
