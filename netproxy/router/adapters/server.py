@@ -122,8 +122,10 @@ class RouterServer:
         before, self._snapshot = self._snapshot, snapshot
         both = (before.services, snapshot.services)
         touched = (services.get(key) for key in changed(*both) for services in both)
-        if before.networks != snapshot.networks or any(
-            service and service.router_labels for service in touched
+        if (
+            not before.version
+            or before.networks != snapshot.networks
+            or any(service and service.router_labels for service in touched)
         ):
             old = self._listing if self._is_current else None
             self._invalidate()
@@ -222,6 +224,10 @@ class RouterServer:
             self._is_current = True
         return self._listing
 
+    def _has_new_listing(self, last_sent: str) -> bool:
+        # Before the first snapshot, the listing is empty and would clear a running router's routes.
+        return bool(self._snapshot.version) and self._current().applied_path != last_sent
+
     async def _challenge(self, path: str) -> bytes | None:
         response = self._challenges.get(path.rpartition("/")[2])
         return None if response is None else response.encode()
@@ -239,7 +245,7 @@ class RouterServer:
                 self._is_unresponsive = False
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(HOLD_S):
-                        while self._current().applied_path == last_sent and not writer.is_closing():
+                        while not self._has_new_listing(last_sent) and not writer.is_closing():
                             await self._changed.wait()
                 last_sent = self._current().applied_path
             return b"OK" if name == "/_ping" else self._current().responses.get(name)

@@ -275,6 +275,7 @@ def test_hung_router_is_waited_for_only_once(
 
     async def scenario() -> None:
         async with serving(tmp_path) as (server, _):
+            await server.update(ClusterSnapshot(1))
             router = await connect_as_router(tmp_path)
             await http_get(*router, "/services")
             await server.update(snapshot("here"))
@@ -290,3 +291,21 @@ def test_missing_routes_are_distinguished_from_no_routes() -> None:
     assert has_routes(ClusterSnapshot(1), is_router_node=True)
     assert not has_routes(ClusterSnapshot(1), is_router_node=False)
     assert not has_routes(ClusterSnapshot(), is_router_node=True)
+
+
+def test_restarted_netproxy_does_not_clear_the_routes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as (server, _):
+            router = await connect_as_router(tmp_path)
+            listing = asyncio.create_task(http_get(*router, "/services"))
+            # A round trip on a later connection ensures that the request has been read.
+            other = await connect_as_router(tmp_path)
+            await http_get(*other, "/_ping")
+            other[1].close()
+            updating = asyncio.create_task(server.update(snapshot("here")))
+            listed = await listing
+            router[1].close()
+            await updating
+            assert "127.32.16.0/32" in listed
+
+    asyncio.run(asyncio.wait_for(scenario(), 30.0))
