@@ -336,7 +336,7 @@ async def _listen(env: Env, address: str, service: Service) -> Listener | None:
 def main(arguments: list[str] | None = None) -> int:
     """Parse the options, run netproxy, and return the exit status."""
     configure_logging()
-    malloc.fix_thresholds()
+    malloc.configure()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)
         runner = asyncio.Runner(loop_factory=_loop_factory(options.loop))

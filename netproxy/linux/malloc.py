@@ -10,11 +10,12 @@ import ctypes
 
 # Larger than the buffers for socket reads, which are frequent and must stay cheap.
 THRESHOLD_BYTES = 512 * 1024
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8
 
 
-def fix_thresholds() -> None:
-    """Set constant thresholds for this process. Does nothing without glibc."""
+def configure() -> None:
+    """Set constant thresholds, and make all threads share one heap. Does nothing without glibc."""
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
         for parameter in (_TRIM_THRESHOLD, _MMAP_THRESHOLD):
             mallopt(parameter, THRESHOLD_BYTES)
+        mallopt(_ARENA_MAX, 1)
