@@ -274,6 +274,16 @@ def test_exited_container_is_stopped_if_restarted_externally(
     on_bench(tmp_path, docker, body)
 
 
+def test_container_and_its_checks_get_a_raised_oom_score(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        await bench.run("t1", "sleep", "1000")
+        for pid in ("1", "self"):
+            check = HealthCheck(test=("CMD", "grep", "-qx", "500", f"/proc/{pid}/oom_score_adj"))
+            assert await bench.engine.probe(TaskId("t1"), check) is None
+
+    on_bench(tmp_path, docker, body)
+
+
 def test_out_of_memory_is_reported(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         limits = Resources(memory_bytes=16 << 20)

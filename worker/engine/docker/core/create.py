@@ -21,6 +21,7 @@ from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
 from skep.worker.engine.core import causes
 from skep.worker.engine.core.listeners import TASK_DNS
+from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
 from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_config
@@ -180,6 +181,7 @@ def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
         **_omit_empty(
             NanoCpus=task.limits.cpu_nano,
             Memory=task.limits.memory_bytes,
+            OomScoreAdj=choose_oom_score_adj(inputs.assignment),
             PidsLimit=task.limits.pids,
             MemoryReservation=task.reservations.memory_bytes,
             SecurityOpt=list(container.security_opt),

@@ -18,6 +18,7 @@ from skep.domain.signals import parse_signal
 from skep.domain.spec.service import EndpointMode
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
+from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.process.adapters import files, host, users
 from skep.worker.engine.process.adapters.cgroup import Cgroups
@@ -133,6 +134,7 @@ class Preparer:
             mounts=tuple(
                 self._prepare_mount(mount, user, assignment.stack) for mount in run.mounts
             ),
+            oom_score_adj=choose_oom_score_adj(assignment),
             denies_unix_sockets=is_confined and self.defaults.has_containers,
         )
 

@@ -103,6 +103,8 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
     """The task's volumes."""
     denies_unix_sockets: bool = False
     """Whether its processes run under `worker/engine/process/adapters/nosockets.py`."""
+    oom_score_adj: int | None = None
+    """The OOM score adjustment of its processes, or None to inherit it."""
 
 
 class MainProcess(Struct, frozen=True, kw_only=True):
