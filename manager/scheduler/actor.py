@@ -217,9 +217,15 @@ def _known_unschedulable(
                 else usage.unschedulable.get(equivalence_key(requirements))
             )
         problem = problems[key]
-        if problem is not None:
+        if problem is not None and not _may_use_system_memory(task, reader):
             placements[task.id] = Placement(task, None, problem)
     return placements
+
+
+def _may_use_system_memory(task: Task, reader: RequirementsReader) -> bool:
+    """Return whether a task may fit where other tasks of its revision do not."""
+    requirements = reader.read(task)
+    return requirements is not None and requirements.may_use_system_memory
 
 
 def _by_slot(tasks: Iterable[Task]) -> dict[RunSlot, list[Task]]:

@@ -19,6 +19,7 @@ from skep.domain.rows.problems import ProblemCode
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, UpdateOrder
 from skep.domain.storage import has_writable_storage
+from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES, SYSTEM_MEMORY_LABEL
 from skep.explain import drains, memory, remedies
 from skep.explain.advice import (
     Advice,
@@ -440,6 +441,11 @@ def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, 
             f"each task reserves {' and '.join(reserved) or 'nothing'}: lower the reservation, "
             "scale down, or add a node"
         ),
+        "system memory": (
+            f"nodes reserve {_size(DEFAULT_SYSTEM_MEMORY_BYTES)} for the system by default: lower "
+            "the task's reservation, add a node, or change the amount: "
+        )
+        + command(f"skep node update NODE --label-add {SYSTEM_MEMORY_LABEL}=SIZE"),
         "engine": f"no other node has the '{task.engine}' engine",
         "encryption": _encryption_advice(nodes.values()),
         "constraints": _constraint_advice(task.placement.constraints, nodes.values()),

@@ -60,6 +60,7 @@ SCENARIOS = {
     "common-files": "tests.sim.scenarios.data:common_files",
     "unrecorded-volume": "tests.sim.scenarios.data:unrecorded_volume",
     "replacements": "tests.sim.scenarios.replacements:replace_safely",
+    "system-memory": "tests.sim.scenarios.updates:system_memory",
     "full-house": "tests.sim.scenarios.updates:full_house",
     "hanging": "tests.sim.scenarios.updates:hanging",
     "misspelt": "tests.sim.scenarios.updates:misspelt",

@@ -158,6 +158,7 @@ STEPS = (
     "misspelt",
     "new-address",
     "one-is-full",
+    "system-memory",
     "one-refuses",
     "open-order",
     "lost-volumes",

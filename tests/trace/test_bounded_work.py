@@ -20,6 +20,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
 from skep.manager.allocator.core.numbers import allocate_ports
 from skep.manager.dispatcher.core.assignments import SentAssignments
 from skep.manager.dispatcher.core.dependencies import Dependencies
@@ -127,9 +128,9 @@ def test_many_dependents_are_released_in_batches(stage: Stage) -> None:
 def test_update_without_capacity_is_linear_in_replicas() -> None:
     def measure(replicas: int) -> int:
         stage = Stage()
-        stage.register("n1")
+        stage.register("n1", memory_bytes=(1 << 40) + DEFAULT_SYSTEM_MEMORY_BYTES)
         policy = UpdatePolicy(parallelism=0, order=UpdateOrder.START_FIRST)
-        reservations = Resources(memory_bytes=(8 << 30) // replicas)
+        reservations = Resources(memory_bytes=(1 << 40) // replicas)
         web = spec(replicas=replicas, update=policy, reservations=reservations)
         stage.store.on_commit = lambda changes: None
         stage.create(web)

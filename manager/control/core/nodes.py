@@ -14,6 +14,7 @@ from skep.domain.rows.nodes import (
     NodeRole,
     NodeState,
 )
+from skep.domain.system_memory import check_system_memory_label
 from skep.errors import invalid_field
 from skep.manager.control.core.cluster import validate_node_timeout
 from skep.manager.dispatcher.core.statuses import as_orphaned
@@ -40,6 +41,7 @@ def update_node(tx: Transaction, request: UpdateNodeRequest) -> Node:
     node = find(tx, Node, request.ref)
     check_version(node, request.version)
     check_labels(request.labels_set, "labels_set")
+    check_system_memory_label(request.labels_set, "labels_set")
     labels = dict(node.labels)
     labels.update(request.labels_set)
     for name in request.labels_removed:

@@ -38,6 +38,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.service import Protocol, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
+from skep.domain.system_memory import system_memory_bytes
 from skep.domain.volumes import has_storage
 
 HostPort = tuple[int, Protocol]
@@ -106,6 +107,8 @@ class TaskRequirements(Struct, frozen=True):
     """Whether an operation keeps the task's slot stopped."""
     survives_drain: bool = False
     """Whether the task may run on a drained or paused node."""
+    may_use_system_memory: bool = False
+    """Whether the task reserves no more memory than a predecessor in its slot."""
 
 
 Held = tuple[str, Hashable]
@@ -259,6 +262,13 @@ def _has_resources(load: NodeLoad, requirements: TaskRequirements) -> bool:
     return has_cpu and (reserved.memory_bytes or 0) <= max(load.free_memory_bytes, 0)
 
 
+def _leaves_system_memory(load: NodeLoad, requirements: TaskRequirements) -> bool:
+    reserved_bytes = requirements.spec.reservations.memory_bytes
+    if not reserved_bytes or requirements.may_use_system_memory:
+        return True
+    return reserved_bytes <= load.free_memory_bytes - system_memory_bytes(load.node)
+
+
 def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
     """Return whether the task uses a volume name that is pending deletion on the node.
 
@@ -408,8 +418,14 @@ FILTERS: tuple[Filter, ...] = (
     ),
     *COMPATIBILITY_FILTERS,
     *SINGLE_HOLDER_FILTERS,
-    # Keep this last. It is the only filter that depends on the slot, and nodes that it rejects must
-    # have passed all other filters.
+    Filter(
+        "system memory",
+        _leaves_system_memory,
+        lambda count: f"remaining memory is reserved for the system on {_nodes(count)}",
+        lambda requirements: requirements.spec.reservations.memory_bytes,
+    ),
+    # Keep this last. Its result differs for each slot, and nodes that it rejects must have passed
+    # all other filters.
     Filter(
         "max replicas",
         _is_below_max_replicas,

@@ -109,9 +109,9 @@ def place(
     """
     index = index or LoadIndex(loads.values())
     groups_by_labels: dict[tuple[str, ...], NodeGroup] = {}
-    branches: dict[ServiceId, dict[int, Branch]] = {}
+    branches: dict[ServiceId, dict[tuple[int, bool], Branch]] = {}
     # Nodes only fill up during a pass, so if a task is unschedulable, identical tasks are too.
-    unplaceable: dict[tuple[ServiceId, int], Problem] = {}
+    unplaceable: dict[tuple[ServiceId, int, bool], Problem] = {}
     for task in sorted(pending, key=lambda task: (task.created_at_ns, task.slot, task.id)):
         requirements = requirements_of(task)
         if requirements is None:
@@ -119,7 +119,8 @@ def place(
         if requirements.is_held or requirements.awaits_port:
             yield Placement(task, None, None if requirements.is_held else NO_PORT_YET)
             continue
-        key = (task.service_id, task.revision)
+        variant = (task.revision, requirements.may_use_system_memory)
+        key = (task.service_id, *variant)
         # Volumes and per-node replica limits depend on the slot.
         is_slot_independent = (
             not requirements.volumes and requirements.spec.placement.max_replicas_per_node is None
@@ -130,13 +131,13 @@ def place(
         service_branches = branches.setdefault(task.service_id, {})
         requirements = places.restrict(requirements)
         if requirements.nodes is None:
-            if task.revision not in service_branches:
+            if variant not in service_branches:
                 labels = requirements.spec.placement.preferences
                 if labels not in groups_by_labels:
                     groups_by_labels[labels] = NodeGroup(loads.values(), labels, index.least_loaded)
                 used = index.with_service(task.service_id)
-                service_branches[task.revision] = Branch(groups_by_labels[labels], *key, used)
-            best = service_branches[task.revision].best(requirements)
+                service_branches[variant] = Branch(groups_by_labels[labels], *key[:2], used)
+            best = service_branches[variant].best(requirements)
         else:
             best = _best_pinned(requirements, requirements.nodes, loads)
         best = _prefer_upgraded(requirements, best, loads)

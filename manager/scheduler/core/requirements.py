@@ -41,6 +41,7 @@ class RequirementsReader:
         self._storage: dict[tuple[ServiceId, int], ServiceStorage | None] = {}
         self._reader = StorageReader(view)
         self._held: dict[ServiceId, Service] = {}
+        self._granted: dict[ServiceId, dict[int, int]] = {}
 
     def read(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements, or None if its revision was deleted."""
@@ -60,6 +61,9 @@ class RequirementsReader:
                     self._held[service.id] = service
         if (held := self._held.get(task.service_id)) is not None:
             requirements = replace(requirements, is_held=bool(held.hold_reason(task.slot)))
+        if memory_bytes := requirements.spec.reservations.memory_bytes:
+            is_granted = memory_bytes <= self._granted_memory_bytes(task)
+            requirements = replace(requirements, may_use_system_memory=is_granted)
         storage = self._storage[key]
         # Storage depends on the slot.
         return requirements if storage is None else storage.add_to(requirements)
@@ -74,6 +78,16 @@ class RequirementsReader:
             self._cache[key] = self._look_up(task)
         cached = self._cache[key]
         return None if cached is None else replace(cached, task=task)
+
+    def _granted_memory_bytes(self, task: Task) -> int:
+        """Return the largest memory reservation that was scheduled in the history of a slot."""
+        if task.service_id not in self._granted:
+            by_slot = self._granted[task.service_id] = {}
+            for other in self._view.tasks_of_service(task.service_id):
+                if other.node_id is not None and (old := self.without_storage(other)) is not None:
+                    memory_bytes = old.spec.reservations.memory_bytes or 0
+                    by_slot[other.slot] = max(by_slot.get(other.slot, 0), memory_bytes)
+        return self._granted[task.service_id].get(task.slot, 0)
 
     def _look_up(self, task: Task) -> TaskRequirements | None:
         spec = spec_of(self._view, task.service_id, task.revision)

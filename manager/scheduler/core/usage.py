@@ -285,7 +285,12 @@ def equivalence_key(requirements: TaskRequirements) -> Hashable:
         return None
     if requirements.spec.placement.max_replicas_per_node is not None:
         return None
-    return requirements.spec, requirements.host_ports, requirements.is_encrypted
+    return (
+        requirements.spec,
+        requirements.host_ports,
+        requirements.is_encrypted,
+        requirements.may_use_system_memory,
+    )
 
 
 def _has_same_usage(old: Task, new: Task) -> bool:

@@ -29,6 +29,7 @@ from skep.manager.orchestrator.core.slots import Slot
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.scheduler import actor as scheduler
 from skep.manager.scheduler.core.filters import TaskRequirements
+from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.usage import Usage
 from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.services import revisions
@@ -208,6 +209,10 @@ def _disable_in_place_replacement(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(scheduler, "place_as_replacement", lambda placement, *_: placement)
 
 
+def _ignore_predecessors(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RequirementsReader, "_granted_memory_bytes", lambda *_: 0)
+
+
 def _no_standby(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StandbyConnections, "maintain", lambda self, addresses: None)
 
@@ -369,6 +374,10 @@ ABLATIONS = {
     # A successor may be scheduled in place of the old task.
     "in-place replacement": Ablation(
         _disable_in_place_replacement, "full-house", range(8, 18), ("replicas of the new release",)
+    ),
+    # The system memory reservation does not block a replacement.
+    "replacements use system memory": Ablation(
+        _ignore_predecessors, "system-memory", range(3), ("replicas of the new release",)
     ),
     # An evicted task keeps running until its successor is healthy.
     "moves start first": Ablation(_move_stop_first, "drains", range(10), ("stops serving",)),

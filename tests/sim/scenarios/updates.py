@@ -23,6 +23,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.system_memory import SYSTEM_MEMORY_LABEL
 from tests.sim.checkers.updates import is_serving
 from tests.sim.cluster.cluster import WORKERS, SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
@@ -79,6 +80,37 @@ async def full_house(world: World) -> None:
             worker.agent.resume()
         else:
             await client.nodes.update(worker.name, availability=Availability.ACTIVE)
+        await _wait_for_release(cluster, WORKERS)
+
+
+async def system_memory(world: World) -> None:
+    """Reserve all memory for the system, then drain or lose a machine, and update a service.
+
+    Every task must be replaced, because its reservation has not grown.
+    """
+    rng = world.rng("system memory")
+    run = RunSpec(command=("web",), stop_grace_ns=SECOND_NS)
+    spec = ServiceSpec(
+        name="web",
+        replicas=WORKERS,
+        task=TaskSpec(run=run, reservations=Resources(memory_bytes=1 << 30)),
+        update=UpdatePolicy(monitor_ns=SECOND_NS, order=rng.choice(tuple(UpdateOrder))),
+    )
+    with errors_are_problems(world):
+        cluster = SimCluster(world, is_calm=True)
+        client = await start_cluster(cluster)
+        await client.services.create(spec)
+        await _wait_for_replicas(cluster, WORKERS, READY_WITHIN_S)
+        for worker in cluster.workers:
+            await client.nodes.update(worker.name, labels_set={SYSTEM_MEMORY_LABEL: "8G"})
+        worker = rng.choice(cluster.workers)
+        if rng.choice(("drain", "loss")) == "loss":
+            worker.agent.pause()
+            await asyncio.sleep(LOST_AFTER_S)
+        else:
+            await client.nodes.update(worker.name, availability=Availability.DRAIN)
+        release = replace(with_release(spec, "second").task, reservations=spec.task.reservations)
+        await client.services.update("web", replace(spec, task=release))
         await _wait_for_release(cluster, WORKERS)
 
 

@@ -52,6 +52,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, Writer, order
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ENGINES, NetworkSpec, RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
 from skep.manager.allocator.actor import Allocator
 from skep.manager.control.core import nodes, services, stacks
 from skep.manager.control.core.planning import plan_stack
@@ -319,7 +320,7 @@ class Stage:
         *,
         labels: Pairs = (),
         cpu_nano: int = 8 * SECOND_NS,
-        memory_bytes: int = 8 << 30,
+        memory_bytes: int = (8 << 30) + DEFAULT_SYSTEM_MEMORY_BYTES,
         attributes: Pairs = ((SUBNETS_ATTRIBUTE, "8"), (PROJECT_ATTRIBUTE, "supported")),
     ) -> None:
         """Register a worker, or register it again after it was down."""

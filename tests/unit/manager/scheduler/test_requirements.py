@@ -22,6 +22,8 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.system_memory import SYSTEM_MEMORY_LABEL, check_system_memory_label
+from skep.errors import Rejected
 from skep.manager.reconciler.loop import key_queue
 from skep.manager.scheduler.actor import Scheduler, place_pending
 from skep.manager.scheduler.core.filters import HostPort
@@ -30,7 +32,7 @@ from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node, service, service_spec, task
-from tests.unit.manager.scheduler.support import usage_of
+from tests.unit.manager.scheduler.support import reserving, usage_of
 
 HOST = Port(target=80, published=8080, mode=PortMode.HOST)
 DYNAMIC = Port(target=81, mode=PortMode.HOST)
@@ -209,3 +211,25 @@ def test_a_template_creates_a_row_only_for_a_valid_volume_name(
     [placed] = place_pending(tx, usage_of(tables), lambda: "new", frozenset())
     assert placed.node_id == "n1"
     assert [volume.name for volume in tx.all(Volume)] == names
+
+
+@pytest.mark.parametrize(("old_bytes", "is_placed"), [(99, False), (100, True), (101, True)])
+def test_only_replacements_may_use_system_memory(old_bytes: int, is_placed: bool) -> None:
+    old, new = (
+        replace(service_spec(), task=reserving(memory_bytes=size)) for size in (old_bytes, 100)
+    )
+    placed = run_pass(
+        node("n1", labels=((SYSTEM_MEMORY_LABEL, "999G"),)),
+        service(spec=new),
+        replace(make_revision(7), spec=old),
+        task("old", TaskState.FAILED, slot=2, revision=7, node_id=NodeId("lost")),
+        *(task(f"t{slot}", TaskState.PENDING, slot=slot) for slot in (1, 2, 3)),
+    )
+    blocked = "no suitable node (remaining memory is reserved for the system on 1 node)"
+    assert placed == {"t1": blocked, "t2": "n1" if is_placed else blocked, "t3": blocked}
+
+
+@pytest.mark.parametrize("text", ["", "512", "-1M", "much"])
+def test_invalid_system_memory_is_rejected(text: str) -> None:
+    with pytest.raises(Rejected, match="such as 512M"):
+        check_system_memory_label(((SYSTEM_MEMORY_LABEL, text),), "labels")
