@@ -262,7 +262,10 @@ def _set_up_published_port(
         path = str(testbed.path(node.name))
         sandbox = node.config.sandbox
         ingress = Ingress(
-            *(node.config.node, path, HOST_INGRESS), use_fastpath=mode == BPF, sandbox=sandbox
+            *(node.config.node, path, HOST_INGRESS),
+            use_fastpath=mode == BPF,
+            use_notrack=True,
+            sandbox=sandbox,
         )
         link = IngressLink("eth0", pair.task, pair.way_out)
         desired = DesiredIngress(

@@ -137,7 +137,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add(
         "--ports",
-        choices=("auto", "bpf", "nft"),
+        choices=("auto", "bpf", "bpf-notrack", "nft"),
         help="implementation of published ports (kernel data plane only)",
     )
     add(

@@ -136,6 +136,7 @@ class KernelPlane:
             None,
             HOST_INGRESS,
             use_fastpath=use_fastpath,
+            use_notrack=ports_mode == mode.NOTRACK,
             sandbox=self._config.sandbox,
             mesh_port=self._config.wireguard_port if self._config.mesh_mtu else 0,
         )
@@ -158,7 +159,7 @@ class KernelPlane:
         )
         self.mode_descriptions = (modes.describe(vips), ports_description)
         self._background.append(self._env.spawn("host", host.watch()))
-        if use_fastpath:
+        if ports_mode == mode.NOTRACK:
             self._background.append(self._env.spawn("untracked", self._scan_periodically(ingress)))
         log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 

@@ -29,7 +29,7 @@ from skep.netproxy.kernel.links.core.gateway import gateway_of
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, HOST_INGRESS
 from skep.netproxy.kernel.nft.adapters import counter
 from skep.netproxy.kernel.nft.adapters.cache import attempt
-from skep.netproxy.kernel.nft.adapters.firewall import has_legacy_rules
+from skep.netproxy.kernel.nft.adapters.legacy import has_legacy_rules
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.firewall import foreign_tables

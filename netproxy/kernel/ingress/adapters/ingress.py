@@ -81,8 +81,9 @@ class Ingress:
         node: ID of the node.
         namespace: Path of the node's network namespace, or None for that of this process.
         interface: The node's link to the ingress network.
-        use_fastpath: Send established connections through `core.fastpath`. BPF also load balances
-            busy clients, as long as `scan` is called regularly.
+        use_fastpath: Send established connections through `core.fastpath`.
+        use_notrack: Let the fast path load balance busy clients without conntrack, as long as
+            `scan` is called regularly.
         sandbox: Path of the node's sandbox namespace, where the fast path bypasses the bridge.
         mesh_port: The WireGuard port in a mesh, or else 0.
 
@@ -97,11 +98,15 @@ class Ingress:
         interface: str,
         *,
         use_fastpath: bool = False,
+        use_notrack: bool = False,
         sandbox: Path | None = None,
         mesh_port: int = 0,
     ) -> None:
         self._nft = Nft()
         self._use_fastpath = use_fastpath
+        self._use_notrack = use_fastpath and use_notrack
+        # The previous process may have been killed while it had untracked connections.
+        self._needs_handover = not self._use_notrack
         self._sandbox = sandbox
         self._node = node
         self._namespace = namespace
@@ -122,11 +127,17 @@ class Ingress:
         """Close file descriptors. The kernel keeps forwarding traffic. Idempotent."""
         self._return_path.close()
         if self._use_fastpath:
-            try:
-                # The next process may be from a release that cannot read these maps.
-                run_inside(self._namespace, self._untracked.stop)
-            except OSError as error:
-                log.warning("connections=untracked why=%r", str(error))
+            # The next process may be from a release that cannot read these maps.
+            self._hand_over()
+
+    def _hand_over(self) -> None:
+        """Stop load balancing in BPF, and hand its connections over to conntrack."""
+        try:
+            run_inside(self._namespace, self._untracked.stop)
+        except OSError as error:
+            log.warning("connections=untracked why=%r", str(error))
+        else:
+            self._needs_handover = False
 
     def scan(self) -> None:
         """Scan untracked connections in the node's namespace; see `NotrackManager.scan`."""
@@ -272,7 +283,7 @@ class Ingress:
         self._current = change.after
         if is_new:
             self._sync_fastpath()
-        if self._use_fastpath:
+        if self._use_notrack:
             self._untracked.set_ports(desired.ports)
         targets = [
             (
@@ -302,6 +313,8 @@ class Ingress:
         Must be called in the node's namespace, after connection tracking has been enabled.
         """
         if self._use_fastpath:
+            if self._needs_handover:
+                self._hand_over()
             fastpath.ensure(self._interface)
         else:
             self._untracked.stop()

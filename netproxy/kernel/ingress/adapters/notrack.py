@@ -12,6 +12,8 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from skep.netproxy.kernel.bpf.adapters import bpf
 from skep.netproxy.kernel.ingress.adapters import fastpath
@@ -19,9 +21,11 @@ from skep.netproxy.kernel.ingress.core import notrack
 from skep.netproxy.kernel.ingress.core.notrack import Connection, Stage
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.nft.adapters import conntrack
-from skep.netproxy.kernel.nft.adapters.firewall import Firewall
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 from skep.netproxy.linux.resets import ConnectionTuple
+
+if TYPE_CHECKING:
+    from skep.netproxy.kernel.nft.adapters.firewall import Firewall
 
 log = logging.getLogger(__name__)
 
@@ -39,13 +43,20 @@ class NotrackManager:
     """
 
     def __init__(self, nft: Nft, interface: str) -> None:
-        self._firewall = Firewall(nft)
+        self._nft = nft
         self._interface = interface
         self._desired: Mapping[int, IngressPort] | None = None
         # The IDs of the maps that were last written, and the ports written to them.
         self._written: tuple[frozenset[int], Mapping[int, IngressPort]] | None = None
         self._paused_until_ns = 0
         self.tracking_reason = ""
+
+    @cached_property
+    def _firewall(self) -> Firewall:
+        # Only nodes that opt in need the firewall reader.
+        from skep.netproxy.kernel.nft.adapters.firewall import Firewall
+
+        return Firewall(self._nft)
 
     def set_ports(self, ports: Iterable[IngressPort]) -> None:
         """Set the ports and backends that BPF uses for new connections."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import socket
 import struct
-from pathlib import Path
 
 import msgspec
 
+from skep.netproxy.kernel.nft.adapters.legacy import has_legacy_rules
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core.firewall import find_nonuniform_rule, foreign_tables
 from skep.netproxy.linux.netlink import (
@@ -21,7 +21,6 @@ from skep.netproxy.linux.netlink import (
 # linux/netfilter/nf_tables.h: NFT_MSG_GETGEN and NFTA_GEN_ID
 _GET_GENERATION, _GENERATION = 10 << 8 | 16, 1
 _FAMILY = struct.pack("=BBH", socket.AF_UNSPEC, 0, 0)
-_LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 
 
 class Firewall:
@@ -51,11 +50,6 @@ class Firewall:
         tables = foreign_tables(self._nft.run("list tables"))
         listings = (self._nft.run(f"list table {table}", terse=True) for table in tables)
         return next(filter(None, map(find_nonuniform_rule, listings)), "")
-
-
-def has_legacy_rules() -> bool:
-    """Return whether iptables-legacy is in use in the calling thread's namespace."""
-    return _LEGACY_TABLES.exists() and bool(_LEGACY_TABLES.read_text().strip())
 
 
 def _generation() -> bytes:

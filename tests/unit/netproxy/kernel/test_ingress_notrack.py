@@ -104,12 +104,17 @@ def test_tasks_see_client_address_and_get_no_connections_after_removal(cluster: 
     assert "Refused" in run_in(cluster.client, fetch_response, cluster.address("n1"), PORT)
 
 
-def test_new_process_balances_only_across_its_own_tasks(cluster: Cluster) -> None:
+@pytest.mark.parametrize("use_notrack", [False, True])
+def test_new_process_balances_only_across_its_own_tasks(
+    cluster: Cluster, use_notrack: bool
+) -> None:
     cluster.add_task("a", "n2")
     cluster.apply(cluster.port("a"))
     connect_until_bpf_balances(cluster)
     # Simulate a crash, which leaves the permit in place.
-    restarted = Ingress("n1", cluster.lab.node("n1"), INTERFACE, use_fastpath=True)
+    restarted = Ingress(
+        "n1", cluster.lab.node("n1"), INTERFACE, use_fastpath=True, use_notrack=use_notrack
+    )
     assert restarted.apply(cluster.desired_state("n1", cluster.port())) == ()
     assert "Refused" in run_in(cluster.client, fetch_response, cluster.address("n1"), PORT)
 
@@ -184,6 +189,25 @@ def test_untracked_connection_survives_switch_to_nftables(echo: Cluster) -> None
         assert run_in(echo.lab.path("n1"), fastpath.interfaces) == ()
         assert is_tracked(echo, connection)
         assert echoes(connection, bytes(LARGE))
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_connections_survive_upgrade_to_tracked_default(echo: Cluster, is_killed: bool) -> None:
+    port = IngressPort("tcp", PORT, ECHO_PORT, (echo.lab.addresses["a"],))
+    with connect(echo) as tracked, open_untracked(echo) as untracked:
+        if not is_killed:
+            echo.ingresses["n1"].close()
+        upgraded = Ingress("n1", echo.lab.node("n1"), INTERFACE, use_fastpath=True)
+        assert upgraded.apply(echo.desired_state("n1", port)) == ()
+        for connection in (tracked, untracked):
+            assert is_tracked(echo, connection)
+            assert echoes(connection, bytes(LARGE))
+        before = count_bpf_balanced(echo)
+        upgraded.scan()
+        for _ in range(MANY):
+            connect(echo).close()
+        assert count_bpf_balanced(echo) == before
+        upgraded.close()
 
 
 def test_untracked_connection_is_handed_over_when_netproxy_stops(echo: Cluster) -> None:
