@@ -82,6 +82,11 @@ def images(*, with_gitea: bool = False) -> dict[str, Image]:
     return by_name
 
 
+def traefik_image(base: tuple[bytes, ...]) -> Image:
+    """Return a Traefik image without the large Debian layer, which is slow to pull."""
+    return _traefik(base)
+
+
 @functools.cache
 def _debian() -> bytes:
     root = suite_root(SUITE, PACKAGES) / "usr"

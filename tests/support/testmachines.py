@@ -15,10 +15,11 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from tests.support.hubimages import images
+from tests.support.images import Image
 from tests.support.local_cluster import ROOT
 from tests.support.registry import Registry, served
 
@@ -34,7 +35,8 @@ PORT, PRIVATE_PORT = 5000, 5001
 LOGIN = {"ci": "a-token"}
 # The working directory for documentation examples. It contains the package.
 PAGES_DIR = "/root/pages"
-READY = Path("/run/skep-machines/ready")
+RUN_DIR = Path("/run/skep-machines")
+READY = RUN_DIR / "ready"
 BOOT_S = 1800.0
 COMMAND_S = 300.0
 
@@ -83,16 +85,60 @@ def machines(package: Path) -> Iterator[None]:
     if READY.exists():
         yield
         return
+    with _booted(package), registries():
+        READY.touch()
+        yield
+
+
+@contextlib.contextmanager
+def isolated_machines(
+    package: Path, names: Sequence[str], hub_images: Mapping[str, Image], memory_mb: int = 0
+) -> Iterator[None]:
+    """Run new machines that share no files, and therefore no memory.
+
+    Args:
+        package: The Debian package to install.
+        names: The machines to boot.
+        hub_images: The images that the machines can pull, by their name on Docker Hub.
+        memory_mb: Memory limit of each machine, including its page cache, or 0 for no limit.
+    """
+    limit = str(memory_mb or "")
+    with (
+        _booted(package, MACHINES=" ".join(names), PRIVATE_DISKS="1", MEMORY_MB=limit),
+        served(Registry(host=HOST_ADDRESS, port=PORT)) as hub,
+    ):
+        for name, image in hub_images.items():
+            repository, _, tag = name.partition(":")
+            hub.put(repository, tag, image)
+        for name in names:
+            _configure_mirror(name)
+        yield
+
+
+def machine_cgroup(name: str) -> Path:
+    """Return the v2 cgroup that contains all processes of a machine."""
+    hybrid = Path("/sys/fs/cgroup/unified")
+    return (hybrid if hybrid.exists() else hybrid.parent) / "skepmachines" / name / "payload"
+
+
+def list_pids(cgroup: Path) -> set[int]:
+    """Return the processes in a cgroup and its descendants."""
+    pids: set[int] = set()
+    for directory, _, _ in os.walk(cgroup):
+        # A container's cgroup can be removed at any time.
+        with contextlib.suppress(OSError):
+            pids.update(map(int, Path(directory, "cgroup.procs").read_text().split()))
+    return pids
+
+
+@contextlib.contextmanager
+def _booted(package: Path, **variables: str) -> Iterator[None]:
     # Otherwise teardown would remove machines that belong to another run.
-    assert not READY.parent.exists(), (
-        f"{READY.parent} already exists: test machines are already running"
-    )
-    environ = {**os.environ, "DOCKER": "1"}
+    assert not RUN_DIR.exists(), f"{RUN_DIR} already exists: test machines are already running"
+    environ = {**os.environ, "DOCKER": "1", **variables}
     try:
         subprocess.run((PROGRAM, "up", str(package)), env=environ, check=True, timeout=BOOT_S)
-        with registries():
-            READY.touch()
-            yield
+        yield
     finally:
         subprocess.run((PROGRAM, "down"), check=True, timeout=BOOT_S)
 
