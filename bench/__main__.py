@@ -66,11 +66,11 @@ def _run(name: str, effort: Effort) -> bool:
     if any(row.is_broken for row in rows) or process.returncode not in (0, MISSED):
         return False
     if effort is Effort.FULL:
-        _save_results(name, [row for row in rows if row.skep is not None])
+        save_results(name, [row for row in rows if row.skep is not None])
     return True
 
 
-def _save_results(name: str, rows: Sequence[Row]) -> None:
+def save_results(name: str, rows: Sequence[Row]) -> None:
     """Report changes from the stored results, then replace them and update the tables."""
     results = msgspec.json.decode(RESULTS_FILE.read_bytes(), type=dict[str, BenchmarkRun])
     if name in results:

@@ -1,0 +1,1 @@
+"""Resource usage of installed nodes, on the machines of deploy/test-machines."""
