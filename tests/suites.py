@@ -237,6 +237,15 @@ SUITES: Mapping[str, Suite] = {
         needs_root=True,
         packages={**_CHROMIUM, **_NSPAWN, "pebble": "pebble"},
     ),
+    "small-server": Suite(
+        "ten releases of the tutorial's application on one machine with 1 GB of memory",
+        command=(*PYTEST, "-s"),
+        paths=("smallserver",),
+        environment={"SKEP_TEST_SMALL_SERVER": "1"},
+        targets=("package",),
+        needs_root=True,
+        packages={**_NSPAWN, "pebble": "pebble"},
+    ),
     "package": Suite(
         "installs, upgrades and removes the packages with Python 3.11, 3.12 and 3.13",
         command=(PYTHON, "deploy/package/check.py"),
