@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import time
+import weakref
 from typing import Any
 
 from skep.domain.identity import manager_host, original_caller
@@ -119,6 +120,7 @@ class _GrpcChannel:
         if self._credentials is None:
             if self._channel is None:
                 self._channel = grpc.aio.insecure_channel(self._address, options=_CHANNEL_OPTIONS)
+                _avoid_call_cycles(self._channel)
             return self._channel
         if self._channel is None or self._version != self._credentials.version:
             # A channel keeps the certificate it was created with. Open streams hold a reference to
@@ -131,6 +133,7 @@ class _GrpcChannel:
                 grpc.ssl_channel_credentials(roots, key, chain),
                 options=(*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", host)),
             )
+            _avoid_call_cycles(self._channel)
         return self._channel
 
     def _raise_if_certificate_error(self, error: grpc.aio.AioRpcError) -> None:
@@ -169,6 +172,16 @@ class _GrpcChannel:
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
 
 
+def _avoid_call_cycles(channel: Any) -> None:
+    """Let finished calls release their connection without a garbage collection.
+
+    The channel tracks its calls in a weak set, which does not need the callback that causes the
+    cycle; see findings/grpcio-aio-closed-channel-keeps-socket.sh.
+    """
+    if isinstance(calls := getattr(channel, "_active_calls", None), weakref.WeakSet):
+        channel._register_call = calls.add
+
+
 def _explain_rejection(metadata: IdentityMetadata, details: str, now: str) -> str:
     """Return a likely reason why the server rejected our certificate, or "" if there is none."""
     certificate = f"the certificate of {metadata.identity.role.value} {metadata.identity.name}"
@@ -205,8 +218,14 @@ class _ClientStream:
 
     def __init__(self, peer: str, rpc: Any) -> None:
         self.peer = peer
-        self._rpc = rpc
+        self._open_rpc = rpc
         self._is_writable = True
+
+    @property
+    def _rpc(self) -> Any:
+        if self._open_rpc is None:
+            raise StreamBroken(f"{self.peer}: connection closed locally")
+        return self._open_rpc
 
     async def send(self, frame: bytes) -> None:
         if self._rpc.done():
@@ -221,7 +240,7 @@ class _ClientStream:
             # This frame is lost, like any other in flight. `receive` still returns the rest.
             self._is_writable = False
         except asyncio.CancelledError:
-            self._rpc.cancel()
+            await self.close()
             raise
 
     async def receive(self) -> bytes | None:
@@ -236,7 +255,11 @@ class _ClientStream:
         return None if frame is grpc.aio.EOF else bytes(frame)
 
     async def close(self) -> None:
-        self._rpc.cancel()
+        # A call keeps its connection open until it is freed, even after its channel is closed. This
+        # stream may be part of a reference cycle, and an idle process rarely collects garbage.
+        rpc, self._open_rpc = self._open_rpc, None
+        if rpc is not None:
+            rpc.cancel()
 
     def _convert_error(self, error: grpc.aio.AioRpcError) -> CallError | StreamBroken:
         if is_from_handler(error.trailing_metadata()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import struct
 import subprocess
@@ -336,6 +337,31 @@ def test_canceled_reader_is_freed_immediately() -> None:
             assert reader_ref() is None
 
     run(test())
+
+
+def test_closing_a_stream_and_its_channel_needs_no_garbage_collection() -> None:
+    def is_connected(port: int) -> bool:
+        tables = (path.read_text() for path in Path("/proc/net").glob("tcp*"))
+        return any(f":{port:04X} 01 " in table for table in tables)
+
+    async def test() -> None:
+        async with serve() as (address, channel):
+            port = int(address.rpartition(":")[2])
+            stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
+            await stream.send(b"x")
+            assert await stream.receive() == b"xx"
+            assert is_connected(port)
+            await stream.close()
+            await channel.close()
+            async with asyncio.timeout(20.0):
+                while is_connected(port):  # noqa: ASYNC110 - the kernel sends no event
+                    await asyncio.sleep(0.01)
+
+    gc.disable()
+    try:
+        run(test())
+    finally:
+        gc.enable()
 
 
 def test_listen_fails_if_address_is_in_use() -> None:
