@@ -84,7 +84,10 @@ def images(*, with_gitea: bool = False) -> dict[str, Image]:
 
 def traefik_image(base: tuple[bytes, ...]) -> Image:
     """Return a Traefik image without the large Debian layer, which is slow to pull."""
-    return _traefik(base)
+    # conda-forge's build uses no libraries, but needs the dynamic loader.
+    linked = subprocess.check_output(("ldd", "/bin/true"), text=True)
+    paths = [word for word in linked.split() if "/ld-" in word]
+    return _traefik((*base, layer_of({path[1:]: Path(path).read_bytes() for path in paths})))
 
 
 @functools.cache
