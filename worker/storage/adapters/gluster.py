@@ -22,7 +22,6 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
-from xml.etree.ElementTree import ParseError
 
 import msgspec
 
@@ -166,7 +165,7 @@ class Gluster:
             report = self._reconcile_replica(desired)
         except Retryable as error:
             problem = str(error)
-        except (ParseError, LookupError, ValueError, struct.error) as error:
+        except (LookupError, ValueError, struct.error) as error:
             # Other nodes control GlusterFS's responses and the attributes in the brick.
             problem = f"gluster: invalid data: {error}"
         is_remounted = self._ensure_mounted(desired)

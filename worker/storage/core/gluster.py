@@ -9,11 +9,13 @@ import re
 import struct
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
-from xml.etree import ElementTree
+from typing import TYPE_CHECKING, NamedTuple
 
 from skep.domain.address import is_plain_ip
 from skep.domain.rows.pool import COPIES, StorageDirective
+
+if TYPE_CHECKING:
+    from xml.etree.ElementTree import Element
 
 VOLUME = "skep"
 # AFR changelog attribute that counts the data, metadata and entry changes that a replica is
@@ -68,7 +70,7 @@ class VolumeInfo(NamedTuple):
 
 def read_volume(text: str) -> VolumeInfo | None:
     """Parse the output of `volume info`. Return None if there is no volume."""
-    volume = ElementTree.fromstring(text).find(".//volumes/volume")
+    volume = _parse_xml(text).find(".//volumes/volume")
     if volume is None:
         return None
     return VolumeInfo(
@@ -83,14 +85,12 @@ def read_volume(text: str) -> VolumeInfo | None:
 
 def read_peers(text: str) -> frozenset[str]:
     """Return the peer addresses in the output of `peer status`."""
-    return frozenset(
-        element.text or "" for element in ElementTree.fromstring(text).iter("hostname")
-    )
+    return frozenset(element.text or "" for element in _parse_xml(text).iter("hostname"))
 
 
 def connected_peers(text: str) -> tuple[str, ...]:
     """Return the addresses of the connected peers in the output of `peer status`."""
-    peers = ElementTree.fromstring(text).iter("peer")
+    peers = _parse_xml(text).iter("peer")
     return tuple(
         peer.findtext("hostname") or "" for peer in peers if peer.findtext("connected") == "1"
     )
@@ -155,7 +155,7 @@ def why_not_replace(summary: str, brick: str) -> str:
 
     `summary` is the output of `volume heal info summary`.
     """
-    bricks = ElementTree.fromstring(summary).findall(".//bricks/brick")
+    bricks = _parse_xml(summary).findall(".//bricks/brick")
     for element in bricks:
         name = element.findtext("name") or ""
         if name != brick and element.findtext("status") != "Connected":
@@ -176,7 +176,7 @@ def have_same_clients(status: str) -> bool:
             (client.findtext("hostname") or "").rpartition(":")[0]
             for client in replica.iter("client")
         )
-        for replica in ElementTree.fromstring(status).iter("clientsStatus")
+        for replica in _parse_xml(status).iter("clientsStatus")
     ]
     return len(replicas) == COPIES and all(clients == replicas[0] for clients in replicas)
 
@@ -256,3 +256,14 @@ def failure_reason(output: str) -> str:
     """Extract the reason from a failed command's output."""
     text = " ".join(output.split())
     return re.sub(r"^.*?(?:failed|error): ", "", text)[:300] or "unknown error"
+
+
+def _parse_xml(text: str) -> Element:
+    """Parse the output of a command. Raises ValueError if it is not XML."""
+    # Imported lazily, because only nodes with shared storage need it.
+    from xml.etree import ElementTree
+
+    try:
+        return ElementTree.fromstring(text)
+    except ElementTree.ParseError as error:
+        raise ValueError(str(error)) from error
