@@ -87,6 +87,11 @@ class Code(enum.Enum):
 NEEDS_IDENTITY = "needs-identity"
 """The error detail that is set when a server requires a client certificate and none was given."""
 
+DUPLICATE = "duplicate"
+"""The error detail indicating that the calling machine is a duplicate of a node. Its value is
+`skep.domain.messages.joining.FORMER_NODE` if the machine previously acted as that node.
+"""
+
 
 class CallError(Exception):
     """A call returned an error, or no response at all (UNAVAILABLE, UNKNOWN).

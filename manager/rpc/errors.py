@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from skep.domain.messages.joining import DUPLICATE, FORMER_NODE
+from skep.domain.messages.joining import FORMER_NODE
 from skep.domain.rows.nodes import Duplicate, Node
-from skep.errors import CallError, Code
+from skep.errors import DUPLICATE, CallError, Code
 
 
 def failed_precondition(message: str, field: str = "") -> CallError:

@@ -23,9 +23,8 @@ from skep.domain.messages.endpoints import (
     NetproxyMessage,
     NetworkQuery,
 )
-from skep.domain.messages.joining import DUPLICATE
 from skep.domain.rows.datapaths import PathReport, PathSuspects
-from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
+from skep.errors import DUPLICATE, CallError, Code, Rejected, Retryable, StreamBroken
 from skep.netproxy.core.dataplane import Network, mark_all_ports
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.core import endpoints, selector

@@ -17,9 +17,9 @@ from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout, NodeSettings
 from skep.domain.base import NodeId
 from skep.domain.messages.attach import router_directory
-from skep.domain.messages.joining import DUPLICATE, REMOVED, LeaveRequest, LeaveResponse
+from skep.domain.messages.joining import REMOVED, LeaveRequest, LeaveResponse
 from skep.domain.messages.session import MachineClaim
-from skep.errors import CallError, Code, ErrorKind, OperationError, Rejected
+from skep.errors import DUPLICATE, CallError, Code, ErrorKind, OperationError, Rejected
 from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from skep.nodesetup import host
 from skep.worker.adapters.fingerprint import read_claim

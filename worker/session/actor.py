@@ -17,9 +17,9 @@ from typing import Any
 
 from skep.api import codec
 from skep.domain.base import NodeId
-from skep.domain.messages.joining import DUPLICATE, FORMER_NODE, REMOVED
+from skep.domain.messages.joining import FORMER_NODE, REMOVED
 from skep.domain.messages.session import LeaderMessage, WorkerMessage
-from skep.errors import CallError, Fatal, Rejected, StreamBroken
+from skep.errors import DUPLICATE, CallError, Fatal, Rejected, StreamBroken
 from skep.runtime.actor import Actor, InboxFull, Mailbox, Reply
 from skep.runtime.env import Env, Stream, Timer
 from skep.worker.core.events import (

@@ -17,10 +17,6 @@ from skep.errors import Rejected
 REMOVED = "removed"
 """The error detail indicating that the calling node was permanently removed."""
 
-DUPLICATE = "duplicate"
-"""The error detail indicating that the calling machine is a duplicate of a node. Its value is
-`FORMER_NODE` if the machine previously acted as that node.
-"""
 
 FORMER_NODE = "former-node"
 

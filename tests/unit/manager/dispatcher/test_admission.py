@@ -10,10 +10,10 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.control import AcceptDuplicateRequest, DismissDuplicateRequest
-from skep.domain.messages.joining import DUPLICATE, FORMER_NODE
+from skep.domain.messages.joining import FORMER_NODE
 from skep.domain.messages.session import START_IDS_LIMIT, Heartbeat, MachineClaim, WorkerMessage
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, NodeDescription, NodeState
-from skep.errors import CallError, Code, Rejected
+from skep.errors import DUPLICATE, CallError, Code, Rejected
 from skep.manager.control.core.duplicates import accept_duplicate, dismiss_duplicate
 from skep.manager.dispatcher.core import machines
 from skep.manager.dispatcher.core.duplicates import OVERLAP_S
