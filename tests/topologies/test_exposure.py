@@ -40,6 +40,12 @@ def test_only_nodes_can_send_to_skep_networks(topology: Topology) -> None:
     w1.configure(f"ip address add {INTERNET}.51/24 dev eth0")
     client.configure("ip address add fd55::1/64 dev eth0 nodad")
     m1.skep("init")
+    # Only this mode reads the firewall, and Skep's VXLAN filter must not disable it.
+    m1.shell(
+        """sed -i '1s/{/{"ports": "bpf-notrack",/' /etc/skep/netproxy.json\n"""
+        "systemctl restart skep-netproxy"
+    )
+    eventually(lambda: "via bpf-notrack" in m1.read_log("skep-netproxy"), WITHIN_S)
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}})
     packet = encapsulate(m1, "skep-ing", INGRESS_VNI)
@@ -69,6 +75,11 @@ def test_only_nodes_can_send_to_skep_networks(topology: Topology) -> None:
     report = m1.skep("network", "doctor")
     assert "skep init --mesh" in report
     assert "load balanced by nftables" not in report
+    m1.nft(
+        "table ip other { chain forward { type filter hook forward priority 0; "
+        "tcp flags syn limit rate over 10000/second drop; }; }"
+    )
+    eventually(lambda: "load balanced by nftables" in m1.run("network", "doctor").stdout, WITHIN_S)
 
     # A firewall is reloaded.
     m1.nft("flush ruleset")

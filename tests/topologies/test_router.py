@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+import time
+from pathlib import Path
+
 import pytest
 
 from tests.support.local_cluster import eventually
@@ -9,6 +13,7 @@ from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.topology import Topology
 from tests.topologies.test_dns_page import NAME, SERVICE, TIMEOUT, WITHIN_S
+from tests.topologies.test_exposure import install_previous_release
 
 HOME = "/var/lib/root"
 # Logs each invocation, and waits while the file `pause` exists.
@@ -25,7 +30,11 @@ NETPROXY_PID = "$(cat /run/units/skep-netproxy.pid)"
 @pytest.fixture
 def node(topology: Topology) -> Machine:
     """A node that serves a site through its router."""
-    node = topology.add_server("m1")
+    return serve_site(topology, topology.add_server("m1"))
+
+
+def serve_site(topology: Topology, node: Machine) -> Machine:
+    """Create a cluster on the node, and wait until its router serves a site."""
     node.skep("init")
     wrapper = node.disk / HOME[1:] / "router"
     wrapper.write_text(WRAPPER.format(install_traefik()))
@@ -62,3 +71,22 @@ def test_hung_router_is_detected_by_the_builtin_probe(topology: Topology, node: 
     node.shell(f"kill -STOP {ROUTER_PID}")
     eventually(lambda: request(topology, node) == 0, 2 * WITHIN_S, "a new router")
     assert "timed out after 30 s" in str(node.rows("service", "ps", "ingress"))
+
+
+def test_upgrade_does_not_hold_a_serving_router(topology: Topology, tmp_path: Path) -> None:
+    node = topology.add_server("m1")
+    node.python = install_previous_release(tmp_path / "release")
+    serve_site(topology, node)
+    pid = node.shell(f"echo {ROUTER_PID}")
+    node.python = sys.executable
+    for unit in ("netproxy", "agent", "manager"):
+        node.shell(f"systemctl restart skep-{unit}")
+        deadline = time.monotonic() + 6
+        while time.monotonic() < deadline:
+            assert request(topology, node) == 0, unit
+    assert node.shell(f"echo {ROUTER_PID}") == pid
+    assert "connections=held" not in node.read_log("skep-netproxy")
+
+    node.skep("service", "update", "--force", "ingress")
+    assert request(topology, node, timeout_s=10) == 0
+    assert "skep_router" not in node.configure("nft list tables")
