@@ -403,3 +403,32 @@ def test_proxy_header_of_a_client_is_forwarded() -> None:
         await task.stop()
 
     run("asyncio", scenario())
+
+
+@pytest.mark.parametrize(("host", "destination"), [("0.0.0.0", "127.0.0.9"), ("::", "::1")])
+def test_datagram_that_starts_the_workers_gets_a_response(host: str, destination: str) -> None:
+    async def scenario(task: socket.socket, client: socket.socket) -> None:
+        task.bind((fresh_host(), 0))
+        address, target = task.getsockname()
+        with socket.socket(client.family, socket.SOCK_DGRAM) as unused:
+            unused.bind((host, 0))
+            port = unused.getsockname()[1]
+        candidates = (Candidate(task_id=TaskId("t1"), address=address),)
+        listener = replace(
+            web(), host=host, port=port, protocol=UDP, target=target, candidates=candidates
+        )
+        async with running_relay(2, start_on_demand=True) as relay:
+            assert await relay.serve([listener]) == ()
+            client.connect((destination, port))
+            client.send(b"first")
+            task.sendto(*await asyncio.to_thread(task.recvfrom, 16))
+            assert await asyncio.to_thread(client.recv, 16) == b"first"
+
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as task,
+        socket.socket(family, socket.SOCK_DGRAM) as client,
+    ):
+        task.settimeout(DEADLINE_S)
+        client.settimeout(DEADLINE_S)
+        run("uvloop", scenario(task, client))
