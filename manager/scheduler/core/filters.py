@@ -108,7 +108,7 @@ class TaskRequirements(Struct, frozen=True):
     survives_drain: bool = False
     """Whether the task may run on a drained or paused node."""
     may_use_system_memory: bool = False
-    """Whether the task reserves no more memory than a predecessor in its slot."""
+    """Whether the task is global, or reserves no more memory than a predecessor in its slot."""
 
 
 Held = tuple[str, Hashable]

@@ -62,7 +62,9 @@ class RequirementsReader:
         if (held := self._held.get(task.service_id)) is not None:
             requirements = replace(requirements, is_held=bool(held.hold_reason(task.slot)))
         if memory_bytes := requirements.spec.reservations.memory_bytes:
-            is_granted = memory_bytes <= self._granted_memory_bytes(task)
+            # A drain deletes a global slot with its history, and its task has no other node.
+            is_global = task.pinned_node_id is not None and not task.run
+            is_granted = is_global or memory_bytes <= self._granted_memory_bytes(task)
             requirements = replace(requirements, may_use_system_memory=is_granted)
         storage = self._storage[key]
         # Storage depends on the slot.
