@@ -41,8 +41,13 @@ def reapable_tasks(
     reapable: list[Task] = []
     slots: dict[tuple[int, int], list[Task]] = {}
     serving_since_ns: dict[tuple[int, int], int] = {}
+    # The scheduler needs a slot's last assigned task to exempt replacements from system memory.
+    last_assigned: dict[int, Task] = {}
+    reserves_memory = service is not None and bool(service.spec.task.reservations.memory_bytes)
     for task in tasks:
         slot = (task.run if task.run in active else 0, task.slot)
+        if reserves_memory and task.node_id and task.desired_state is not DesiredState.REMOVE:
+            last_assigned[task.slot] = max(task, last_assigned.get(task.slot, task), key=_age_order)
         if task.is_wanted and task.status.state is TaskState.RUNNING:
             oldest_ns = serving_since_ns.get(slot, task.created_at_ns)
             serving_since_ns[slot] = min(task.created_at_ns, oldest_ns)
@@ -63,9 +68,14 @@ def reapable_tasks(
         elif task.is_terminal:
             slots.setdefault(slot, []).append(task)
     for slot, history in slots.items():
-        history.sort(key=lambda task: (task.created_at_ns, task.version, task.id))
-        reapable += _excess_history(history, serving_since_ns.get(slot), history_limit)
+        history.sort(key=_age_order)
+        excess = _excess_history(history, serving_since_ns.get(slot), history_limit)
+        reapable += (task for task in excess if task is not last_assigned.get(task.slot))
     return reapable
+
+
+def _age_order(task: Task) -> tuple[int, int, str]:
+    return task.created_at_ns, task.version, task.id
 
 
 def watched_crashes(view: View, service: Service) -> set[str]:
