@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import replace
+from skep.domain.base import ClusterId, replace
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Cluster
+from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Resources, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.system_memory import SYSTEM_MEMORY_LABEL
 from skep.manager.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.store.core.command import Database
+from skep.manager.store.core.restore import build_restored_database
+from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_schedules import job, pass_time
 from tests.trace.test_stack_lifecycle import request
@@ -82,4 +85,19 @@ def test_task_of_a_removed_node_is_replaced(stage: Stage, updates: int) -> None:
 def test_scheduled_job_keeps_running(stage: Stage) -> None:
     start(stage, replace(job(), task=spec(reservations=MEMORY).task))
     pass_time(stage, 600)
+    assert is_running(stage), stage.events()
+
+
+def test_service_of_a_restored_cluster_needs_no_task_history(stage: Stage) -> None:
+    start(stage, spec(reservations=MEMORY))
+    backup = Database()
+    backup.tables.put(*stage.store.tables.all(Service))
+    [service] = build_restored_database(backup, ClusterId("new"), 0, 0).tables.all(Service)
+
+    def restore(tx: Transaction) -> None:
+        tx.update(service)
+        for task in stage.tasks():
+            tx.remove(Task, task.id)
+
+    stage.store.commit(restore)
     assert is_running(stage), stage.events()

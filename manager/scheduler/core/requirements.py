@@ -89,7 +89,9 @@ class RequirementsReader:
                 if other.node_id is not None and (old := self.without_storage(other)) is not None:
                     memory_bytes = old.spec.reservations.memory_bytes or 0
                     by_slot[other.slot] = max(by_slot.get(other.slot, 0), memory_bytes)
-        return self._granted[task.service_id].get(task.slot, 0)
+        service = self._view.get(Service, task.service_id)
+        restored_bytes = 0 if service is None else service.restored_memory_bytes
+        return self._granted[task.service_id].get(task.slot, restored_bytes)
 
     def _look_up(self, task: Task) -> TaskRequirements | None:
         spec = spec_of(self._view, task.service_id, task.revision)

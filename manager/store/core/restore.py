@@ -85,7 +85,8 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
         case Cluster():
             return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():
-            return replace(row, holds=())
+            memory_bytes = row.spec.task.reservations.memory_bytes or 0
+            return replace(row, holds=(), restored_memory_bytes=memory_bytes)
         case Volume():
             return replace(row, locations=(), former_locations=())
     return row

@@ -211,6 +211,10 @@ class Service(Object, frozen=True, kw_only=True):
     """The backups, restores and moves that keep some or all slots stopped."""
     hold_ended_at_ns: int = 0
     """When the last hold ended. The deadlines of updates count from this time at the earliest."""
+    restored_memory_bytes: int = 0
+    """The memory that each task reserved when the cluster was restored. It stands in for the lost
+    task history when the scheduler exempts replacements from the system's reserve.
+    """
 
     def hold_reason(self, slot: int | None = None) -> str:
         """Return why an operation keeps a slot (by default, any slot) stopped, or ""."""
