@@ -175,11 +175,14 @@ def test_docker_does_not_modify_container_network(tmp_path: Path, docker: Docker
         inside = Path(f"/proc/{docker.inspect('web.3.t1')['State']['Pid']}/ns/net")
         assert inside.samefile(namespace)
         assert run_in(namespace, _run, SHOW_NETWORK) == before
-        inode = namespace.stat().st_ino
-        await bench.engine.stop(T1)
-        await bench.engine.remove(T1)
-        # dockerd does not hold on to the namespace either.
-        assert f"net:[{inode}]" not in Path("/proc/self/mountinfo").read_text()
+        # Keep the namespace open, or the kernel may reuse its inode number for another test.
+        with namespace.open():
+            name = f"net:[{namespace.stat().st_ino}]"
+            assert name in Path("/proc/self/mountinfo").read_text()
+            await bench.engine.stop(T1)
+            await bench.engine.remove(T1)
+            # dockerd does not keep the namespace mounted either.
+            assert name not in Path("/proc/self/mountinfo").read_text()
 
     on_bench(tmp_path, docker, body)
 
