@@ -14,7 +14,7 @@ from skep.api.methods import METHODS
 from skep.domain.identity import Role
 from skep.manager.identity.permissions import PERMISSIONS
 from tests.foreign import scenario
-from tests.support.local_cluster import ROOT, local_cluster
+from tests.support.local_cluster import ROOT, eventually, local_cluster
 
 pytestmark = [
     pytest.mark.process,
@@ -34,7 +34,7 @@ def test_generated_python_client_works_without_package(tmp_path: Path) -> None:
     output_flags = (f"--python_out={generated}", f"--grpc_python_out={generated}")
     subprocess.run((*protoc, *output_flags, *sources), cwd=ROOT, check=True, timeout=60.0)
 
-    def run(*words: str) -> str:
+    def run(*words: str, may_be_unavailable: bool = False) -> str:
         # Disable `site`, which would find Skep's package.
         result = subprocess.run(
             (sys.executable, "-S", *words),
@@ -45,13 +45,18 @@ def test_generated_python_client_works_without_package(tmp_path: Path) -> None:
             timeout=TIMEOUT_S,
             check=False,
         )
+        if may_be_unavailable and "StatusCode.UNAVAILABLE" in result.stderr:
+            return ""
         assert result.returncode == 0, result.stderr
         return result.stdout
 
     with local_cluster(
         tmp_path / "home", "--managers", "2", "--workers", "1", stack=None
     ) as cluster:
-        assert run("-c", scenario.example("import grpc", cluster)).startswith("guide ")
+        # Unlike the scenario's client, the example does not retry during an election.
+        example = scenario.example("import grpc", cluster)
+        output = eventually(lambda: run("-c", example, may_be_unavailable=True), TIMEOUT_S)
+        assert output.startswith("guide ")
         called = scenario.write_scenario(written, cluster, files)
         assert set(called) | {"skep.v1.Control/Calls"} == {
             name for name in METHODS if Role.ADMIN in PERMISSIONS.get(name, ())
