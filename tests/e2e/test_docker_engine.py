@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import io
 import json
 import os
@@ -13,7 +14,8 @@ import sqlite3
 import subprocess
 import tarfile
 import threading
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -189,6 +191,23 @@ def test_docker_does_not_modify_container_network(tmp_path: Path, docker: Docker
 
 def _run(script: str) -> str:
     return subprocess.run(("sh", "-ec", script), check=True, capture_output=True, text=True).stdout
+
+
+def test_removed_task_is_freed_without_garbage_collection(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        await bench.run("t1", *SLEEP, grace_s=0.0)
+        task = weakref.ref(bench.engine._tasks.find(T1))
+        await bench.engine.stop(T1)
+        await bench.engine.remove(T1)
+        tasks.append(task)
+
+    tasks: list[Callable[[], object]] = []
+    gc.disable()
+    try:
+        on_bench(tmp_path, docker, body)
+        assert [task() for task in tasks] == [None]
+    finally:
+        gc.enable()
 
 
 def test_stop_sends_signal_then_kills(tmp_path: Path, docker: Dockerd) -> None:

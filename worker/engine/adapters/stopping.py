@@ -35,9 +35,8 @@ class TaskStop:
     The stop policy can be changed during the shutdown. The engine sets `ended` when the task exits.
     """
 
-    def __init__(self, policy: StopPolicy, actions: StopActions, ended: asyncio.Event) -> None:
+    def __init__(self, policy: StopPolicy, ended: asyncio.Event) -> None:
         self._policy = policy
-        self._actions = actions
         self._ended = ended
         self._wait: asyncio.Timeout | None = None
 
@@ -47,22 +46,24 @@ class TaskStop:
         if self._wait is not None and not self._wait.expired():
             self._wait.reschedule(0.0)
 
-    async def run(self, name: str) -> None:
+    async def run(self, name: str, actions: StopActions) -> None:
         """Stop the task, propagating any errors from the callbacks. `name` is used for logging."""
-        if await self._stop_gracefully():
+        # The callbacks refer to the task, which refers to this object. Storing them would create a
+        # cycle that keeps each removed task in memory until a full garbage collection.
+        if await self._stop_gracefully(actions):
             return
         log.info(
             "task=%s why=grace period of %s ns expired, killing task", name, self._policy.grace_ns
         )
         while True:
-            await self._actions.kill()
+            await actions.kill()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(KILL_DEADLINE_S):
                     await self._ended.wait()
                     return
-            await self._actions.force()
+            await actions.force()
 
-    async def _stop_gracefully(self) -> bool:
+    async def _stop_gracefully(self, actions: StopActions) -> bool:
         """Send the stop signal and return whether the task exited within the grace period.
 
         The grace period is measured from the first signal.
@@ -72,7 +73,7 @@ class TaskStop:
         while (deadline := started_at + self._policy.grace_ns / SECOND_NS) > clock():
             if self._policy.signal != sent_signal:
                 sent_signal = self._policy.signal
-                await self._actions.send(sent_signal)
+                await actions.send(sent_signal)
                 continue  # The policy may have changed during the send.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline) as self._wait:

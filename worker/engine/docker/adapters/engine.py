@@ -279,8 +279,8 @@ class DockerEngine:
                 prepared = StopPolicy(
                     signal=task.record.stop_signal, grace_ns=task.record.stop_grace_ns
                 )
-                task.stop = TaskStop(policy or prepared, self._stop_actions(task), task.ended)
-                stopping = self._stop(task_id, task.stop)
+                task.stop = TaskStop(policy or prepared, task.ended)
+                stopping = self._stop(task, task.stop)
                 task.stopping = self._work.spawn(f"docker-stop-{task_id}", stopping)
             elif policy is not None:
                 task.stop.change(policy)
@@ -462,9 +462,9 @@ class DockerEngine:
             force=lambda: self._tasks.record_exit(task, ""),
         )
 
-    async def _stop(self, task_id: TaskId, stop: TaskStop) -> None:
+    async def _stop(self, task: TrackedTask, stop: TaskStop) -> None:
         try:
-            await stop.run(task_id)
+            await stop.run(task.record.task_id, self._stop_actions(task))
         except ApiError as error:
             raise translate_error(error, "failed to stop container") from error
 

@@ -172,8 +172,9 @@ class ProcessEngine:
                 return
             if task.stop is None or task.stopping is None:
                 prepared = StopPolicy(signal="", grace_ns=task.record.stop_grace_ns)
-                task.stop = TaskStop(policy or prepared, self._stop_actions(task), task.ended)
-                task.stopping = self._work.spawn(f"engine-stop-{task_id}", task.stop.run(task_id))
+                task.stop = TaskStop(policy or prepared, task.ended)
+                stopping = task.stop.run(task_id, self._stop_actions(task))
+                task.stopping = self._work.spawn(f"engine-stop-{task_id}", stopping)
             elif policy is not None:
                 task.stop.change(policy)
         await asyncio.shield(task.stopping)
