@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -19,6 +17,7 @@ from tests.support.testmachines import (
     RUN_DIR,
     inside,
     isolated_machines,
+    list_oom_kills,
     list_pids,
     machine_cgroup,
 )
@@ -42,12 +41,6 @@ def read_anonymous_mb() -> int:
     return int(counters.get("total_rss") or counters["anon"]) >> 20
 
 
-def list_oom_kills() -> set[str]:
-    """Return the machine's OOM kills from the kernel log, which outlives a container's cgroup."""
-    log = subprocess.check_output(("dmesg",), text=True, errors="replace")
-    return set(re.findall(r".*oom-kill:.*task_memcg=\S*skepmachines.m1.*", log))
-
-
 def list_instances() -> str:
     """Return the IDs of the daemons and containers that a release must not restart."""
     units = "docker skep-manager skep-agent skep-netproxy"
@@ -59,7 +52,7 @@ def test_ten_releases_fit(tmp_path: Path) -> None:
     [package] = (ROOT / "dist").glob("skep_*_amd64.deb")
     steps = text.read(ROOT / "docs/tutorial.md")
     [stack] = (step.text for step in steps if isinstance(step, text.StackFile))
-    earlier_kills = list_oom_kills()
+    earlier_kills = list_oom_kills("m1")
     with (
         isolated_machines(package, ["m1"], images(with_gitea=True), MEMORY_MB),
         pebble(tmp_path, ADDRESSES["m1"], host=HOST_ADDRESS) as ca,
@@ -78,7 +71,7 @@ def test_ten_releases_fit(tmp_path: Path) -> None:
             site.wait_until_serving("m1")
             instances.add(list_instances())
             containers.add(run("docker ps -qf name=git_web"))
-            assert list_oom_kills() <= earlier_kills
+            assert list_oom_kills("m1") <= earlier_kills
             print(f"release {release}: {read_anonymous_mb()} MB of anonymous memory")
         assert len(instances) == 1
         assert len(containers) == 1 + RELEASES

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -119,6 +120,12 @@ def machine_cgroup(name: str) -> Path:
     """Return the v2 cgroup that contains all processes of a machine."""
     hybrid = Path("/sys/fs/cgroup/unified")
     return (hybrid if hybrid.exists() else hybrid.parent) / "skepmachines" / name / "payload"
+
+
+def list_oom_kills(name: str) -> set[str]:
+    """Return a machine's OOM kills from the kernel log, which outlives a container's cgroup."""
+    log = subprocess.check_output(("dmesg",), text=True, errors="replace")
+    return set(re.findall(rf".*oom-kill:.*task_memcg=\S*skepmachines.{name}.*", log))
 
 
 def list_pids(cgroup: Path) -> set[int]:
