@@ -64,6 +64,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime import fastloop
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
+from skep.runtime.memlock import lock_code
 from skep.runtime.processlog import configure_logging
 from skep.runtime.sandbox import ProcessSandbox
 from skep.runtime.shutdown import run_daemon, stop_on_signals
@@ -231,6 +232,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     telemetry.watch_loop(env)
     telemetry.watch_certificate(credentials)
     telemetry.watch_gc()
+    lock_code()
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD, 10, 10)

@@ -65,6 +65,7 @@ from skep.netproxy.router.adapters.server import RouterServer
 from skep.rpc.transport import GrpcTransport
 from skep.runtime import quarantine
 from skep.runtime.env import Env, Listener, Service, real_env
+from skep.runtime.memlock import lock_code
 from skep.runtime.processlog import configure_logging
 from skep.runtime.shutdown import run_daemon, stop_on_signals
 from skep.runtime.supervisor import Child, Supervisor
@@ -187,6 +188,7 @@ async def serve(options: Options) -> int:
         "netproxy=%s state=started address=%s plane=%s",
         *(env.node, options.address, options.plane),
     )
+    lock_code()
     gc.collect()
     gc.freeze()
 

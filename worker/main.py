@@ -49,6 +49,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
+from skep.runtime.memlock import lock_code
 from skep.runtime.processlog import configure_logging
 from skep.runtime.shutdown import run_daemon, stop_on_signals
 from skep.worker.adapters.backups import LazyBackupJobs
@@ -280,6 +281,7 @@ async def _run(
         env.spawn(name, work)
     watchers = describer.watch(agent.update_description, reclaimer)
     log.info("worker=%s state=started managers=%s", config.name, ",".join(config.managers))
+    lock_code()
     _freeze_heap()
 
     await stop.wait()

@@ -25,6 +25,7 @@ from skep.netproxy.dns.adapters.server import Server
 from skep.netproxy.dns.adapters.upstream import ResolvConf, Upstream
 from skep.netproxy.dns.core.zones import ZoneStore
 from skep.netproxy.ipc.adapters.loop import Loop
+from skep.runtime.memlock import lock_code
 from skep.runtime.processlog import configure_logging
 
 log = logging.getLogger("skep.netproxy.dns")
@@ -137,6 +138,7 @@ def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None =
     wake_up = _stop_on_signals(loop)
     commands.serve(listener)
     log.info("dns=%s state=started pid=%d", options.control, os.getpid())
+    lock_code()
     gc.collect()
     gc.freeze()
     if report_ready is not None:

@@ -25,6 +25,8 @@ from tests.support.testmachines import (
 # The rest of the gigabyte is left for the kernel's own memory, which no cgroup accounts for.
 MEMORY_MB = 900
 RELEASES = 10
+# Unpacking the large test images can take longer than the default timeout.
+TIMEOUT = "--timeout 4m"
 CGROUP = RUN_DIR / "m1/memory"
 HOME = RUN_DIR / "m1/root/root"
 
@@ -62,12 +64,12 @@ def test_ten_releases_fit(tmp_path: Path) -> None:
         site = Site(tmp_path / "root.pem")
         run("skep init; openssl rand -hex 16 | skep secret create git-password -")
         acme = f"--certificates {ca.directory} --ca-file ca.pem --email you@example.org"
-        run(f"skep ingress enable --engine docker {acme}")
+        run(f"skep ingress enable --engine docker {acme} {TIMEOUT}")
         instances, containers = set(), set()
         for release in range(1 + RELEASES):
             image = f"gitea:1.{25 + release % 2}"
             (HOME / "compose.yaml").write_text(stack.replace("gitea:1.25", image))
-            run("skep deploy")
+            run(f"skep deploy {TIMEOUT}")
             site.wait_until_serving("m1")
             instances.add(list_instances())
             containers.add(run("docker ps -qf name=git_web"))
