@@ -64,7 +64,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime import fastloop
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
-from skep.runtime.memlock import lock_code
+from skep.runtime.memlock import clear_ambient_capabilities, lock_code
 from skep.runtime.processlog import configure_logging
 from skep.runtime.sandbox import ProcessSandbox
 from skep.runtime.shutdown import run_daemon, stop_on_signals
@@ -131,6 +131,7 @@ def main() -> None:
     parser.add_argument("--config", required=True, type=Path, help="manager.json")
     arguments = parser.parse_args()
     configure_logging()
+    clear_ambient_capabilities()
     _raise_open_file_limit()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)

@@ -14,13 +14,15 @@ log = logging.getLogger(__name__)
 
 # Lock pages as they are used instead of loading whole files; see mlock2(2).
 _MLOCK_ONFAULT = 1
+_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
 
 
 def lock_code() -> None:
     """Lock the used pages of the interpreter and its loaded libraries in memory.
 
-    The heap is not locked, and child processes do not inherit the locks. Without `CAP_IPC_LOCK`,
-    this stops at `RLIMIT_MEMLOCK` and logs a message. It does nothing on systems without mlock2.
+    The heap, libraries that are loaded later, and child processes are not covered. Without
+    `CAP_IPC_LOCK`, this stops at `RLIMIT_MEMLOCK` and logs a message. It does nothing on systems
+    without mlock2.
     """
     mlock2 = getattr(ctypes.CDLL(None, use_errno=True), "mlock2", None)
     if mlock2 is None:
@@ -29,6 +31,15 @@ def lock_code() -> None:
         if mlock2(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MLOCK_ONFAULT):
             log.info("code=unlocked why=mlock2 failed: %s", os.strerror(ctypes.get_errno()))
             return
+
+
+def clear_ambient_capabilities() -> None:
+    """Keep the children of an unprivileged daemon from inheriting its `CAP_IPC_LOCK`.
+
+    Call this before starting threads, because each thread has separate capabilities.
+    """
+    if prctl := getattr(ctypes.CDLL(None), "prctl", None):
+        prctl(_PR_CAP_AMBIENT, *map(ctypes.c_ulong, (_PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0)))
 
 
 def _list_code_ranges() -> list[tuple[int, int]]:
