@@ -16,6 +16,7 @@ from skep.netproxy.ipc.adapters.loop import Loop
 from skep.netproxy.relay.adapters.control import Control
 from skep.netproxy.relay.adapters.worker import Worker
 from skep.netproxy.relay.core.protocol import Start
+from skep.runtime.memlock import lock_code
 from skep.runtime.processlog import configure_logging
 
 # Connections create no reference cycles, so frequent garbage collection would only add pauses.
@@ -33,6 +34,7 @@ def serve(connection: socket.socket) -> None:
 
     connection.setblocking(False)
     control = Control(loop, connection, on_start)
+    lock_code()
     gc.collect()
     gc.freeze()
     gc.set_threshold(COLLECT_AFTER, 20, 20)
