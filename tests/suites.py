@@ -238,7 +238,7 @@ SUITES: Mapping[str, Suite] = {
         packages={**_CHROMIUM, **_NSPAWN, "pebble": "pebble"},
     ),
     "small-server": Suite(
-        "ten releases of the tutorial's application on one machine with 1 GB of memory",
+        "ten releases of the tutorial's application within 1 GB, and nodes that run out of memory",
         command=(*PYTEST, "-s"),
         paths=("smallserver",),
         environment={"SKEP_TEST_SMALL_SERVER": "1"},

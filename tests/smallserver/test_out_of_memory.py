@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from bench.footprint.clusters import DEADLINE_S, SkepCluster, build_images
+from bench.footprint.clusters import DEADLINE_S, HOST_NAME, SkepCluster, build_images
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.testmachines import (
+    ADDRESSES,
     RUN_DIR,
     inside,
     isolated_machines,
@@ -81,6 +82,7 @@ def cluster() -> Iterator[SkepCluster]:
 @pytest.mark.parametrize("name", ["w1", "m1"])
 def test_only_tasks_are_killed(cluster: SkepCluster, name: str) -> None:
     earlier_kills, instances = list_oom_kills(name), list_instances(name)
+    journal = ("journalctl", "--unit=skep-manager", f"--since=@{time.time():.0f}")
 
     start_leak(cluster, name)
     kills = eventually(lambda: list_oom_kills(name) - earlier_kills, DEADLINE_S, "an OOM kill")
@@ -95,6 +97,7 @@ def test_only_tasks_are_killed(cluster: SkepCluster, name: str) -> None:
     stop_leak(name)
 
     assert [kill for kill in kills if ",task=busybox," not in kill] == []
-    eventually(cluster.is_serving, DEADLINE_S, "a response through the router")
-    assert "to=down" not in inside("m1", "journalctl", "--unit=skep-manager")
+    curl = ("curl", "-sm5", "-H", f"Host: {HOST_NAME}", ADDRESSES[name])
+    eventually(lambda: inside(name, *curl, check=False) == "ok", DEADLINE_S, "the node's router")
+    assert "to=down" not in inside("m1", *journal)
     assert list_instances(name) == instances
