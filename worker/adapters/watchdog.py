@@ -31,7 +31,9 @@ LOCK_DIRECTORY = "guards"
 EXTRA_DELAY_S = 2
 
 # Arguments: the PID and start time of the process, the leader contact file, the timeout in seconds,
-# the signal, and the grace period in seconds. The start time guards against PID reuse.
+# the signal, and the grace period in seconds. The start time guards against PID reuse. The grace
+# period is measured in hundredths of a second of uptime, because each `sleep 1` can take much
+# longer on a node that is out of memory.
 _SCRIPT = """\
 trap : HUP INT QUIT TERM
 pid=$1 born=$2 answers=$3 limit=$4 signal=$5 grace=$6 lock=$7 last=0
@@ -45,7 +47,11 @@ while runs; do
   read -r up rest </proc/uptime
   if [ $((${up%.*} - ${last%.*})) -ge "$limit" ]; then
     kill -s "$signal" "$pid"
-    while runs && [ "$grace" -gt 0 ]; do sleep 1; grace=$((grace - 1)); done
+    deadline=$((${up%.*}${up#*.} + grace * 100))
+    while runs && [ "${up%.*}${up#*.}" -lt "$deadline" ]; do
+      sleep 1
+      read -r up rest </proc/uptime
+    done
     runs && kill -s KILL "$pid"
     break
   fi

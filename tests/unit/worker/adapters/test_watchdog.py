@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import time
 from collections.abc import Iterator
@@ -30,9 +31,9 @@ def program() -> Iterator[subprocess.Popen[bytes]]:
     process.wait()
 
 
-def exclusive_task(pid: int) -> TaskMachine:
+def exclusive_task(pid: int, grace_s: int = 1) -> TaskMachine:
     base = assignment("db")
-    run = replace(base.spec.task.run, stop_grace_ns=SECOND_NS)
+    run = replace(base.spec.task.run, stop_grace_ns=grace_s * SECOND_NS)
     task = replace(base.spec.task, run=run, stop_after_disconnect_ns=5 * SECOND_NS)
     status = TaskStatus(state=TaskState.RUNNING, pid=pid)
     return TaskMachine(replace(base, spec=replace(base.spec, task=task)), status)
@@ -64,3 +65,25 @@ def test_task_is_killed_only_after_leader_stops_responding(
         time.sleep(0.05)
         watchdogs.reconcile([])
     assert not (tmp_path / LOCK_DIRECTORY / "db").exists()
+
+
+def test_slow_node_does_not_extend_the_grace_period(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first `sleep 1` takes the whole grace period, so there must be no second."""
+    calls, sleep = tmp_path / "calls", tmp_path / "sleep"
+    sleep.write_text(f"#!/bin/sh\necho $1 >>{calls}\nexec /bin/sleep 2\n")
+    sleep.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    record_leader_contact(tmp_path, 60.0)
+    command = ("/bin/sh", "-c", "trap '' TERM; echo ready; read line")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
+        assert task.stdout is not None
+        task.stdout.readline()
+        watchdogs = FencingWatchdogs(tmp_path)
+        watchdogs.reconcile([exclusive_task(task.pid, grace_s=2)])
+        assert task.wait(timeout=20.0) == -9
+    [watchdog] = watchdogs._watchdogs.values()
+    assert watchdog is not None
+    watchdog.wait(timeout=20.0)
+    assert calls.read_text() == "1\n"
