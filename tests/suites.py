@@ -106,6 +106,12 @@ SUITES: Mapping[str, Suite] = {
     "mesh-smoke": Suite(
         "two mesh topologies of the topologies suite", groups=("mesh",), needs_root=True
     ),
+    "traffic": Suite(
+        "canary releases, autoscaling, scale to zero and rebalancing, with the real router",
+        command=PYTEST,
+        paths=("traffic",),
+        needs_root=True,
+    ),
     "cluster-smoke": Suite(
         "the smoke tests of the cluster suite",
         command=("deploy/test-cluster", "run", "-m", "smoke"),

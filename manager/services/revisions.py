@@ -30,6 +30,7 @@ from skep.manager.services import failed_images
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
+from skep.manager.services.scaling import is_same_release, scale, with_count_of
 from skep.manager.services.stopped import as_started
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
@@ -49,7 +50,7 @@ def change(
 
     An identical spec changes nothing, except that it resumes a paused update and starts a stopped
     service. A job starts a run with the new spec unless `start_run` is false, as it is during a
-    rollback.
+    rollback. A spec that differs only in its replica count scales the service, without a revision.
     """
     status = service.update
     if spec == service.spec:
@@ -61,14 +62,26 @@ def change(
         resumed = replace(service, update=_new_update_status(tx, service))
         tx.update(resumed)
         return resumed
-    changed = _with_spec(tx, service, spec)
-    changed = replace(changed, update=_status_after(tx, service, changed))
+    is_scaling = is_same_release(service.spec, spec)
+    if is_scaling:
+        changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
+    else:
+        changed = _with_spec(tx, service, spec)
+        changed = replace(changed, update=_status_after(tx, service, changed))
     tasks = tx.tasks_of_service(service.id)
     changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=start_run)
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
-    _add_revision(tx, changed, _note(service, changed))
+    if not is_scaling:
+        _add_revision(tx, changed, "updated")
     return changed
+
+
+def _as_scaled_by_user(service: Service, now_ns: int) -> Service:
+    status = service.update
+    if status is not None and not status.state.is_on_trial:
+        status = replace(status, is_superseded=True)
+    return replace(as_started(service, now_ns), update=status, scaled_revision=service.revision)
 
 
 def ignore_budget(tx: Transaction, service: Service) -> bool:
@@ -187,7 +200,7 @@ def roll_back(  # noqa: PLR0913 - independent options
         reason: Message for the update status.
         automatic: Whether a failure triggered the rollback. An automatic rollback preserves changes
             to replicas and stop policy, and a later manual rollback does not return to the failed
-            spec.
+            spec. A manual rollback keeps the replica count; see `with_count_of`.
         start_run: Whether a job starts a run with the restored spec. An automatic rollback never
             starts one, because an old migration must not run just because something else failed.
         since: First revision of the update, against which preserved changes are determined.
@@ -197,7 +210,7 @@ def roll_back(  # noqa: PLR0913 - independent options
         The updated service.
     """
     since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
-    spec = _with_changes(since, service, to.spec) if automatic else to.spec
+    spec = _with_changes(since, service, to) if automatic else with_count_of(to.spec, service.spec)
     stack, failure = stack_name(tx, service), f"service {service.name} was rolled back"
     failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
     failed_images.clear_failed(tx, stack, () if automatic else (spec,))
@@ -230,12 +243,14 @@ def roll_back(  # noqa: PLR0913 - independent options
     return rolled_back
 
 
-def _with_changes(initial: Revision | None, service: Service, spec: ServiceSpec) -> ServiceSpec:
-    """Return `spec` with the replica and stop policy changes made since revision `initial`."""
+def _with_changes(initial: Revision | None, service: Service, to: Revision) -> ServiceSpec:
+    """Return the spec of `to` with the scaling and stop policy changes made since `initial`."""
+    spec = to.spec
     if initial is None:
         return spec
-    if initial.spec.replicas != service.spec.replicas:
-        spec = replace(spec, replicas=service.spec.replicas)
+    is_scaled = service.scaled_revision >= max(initial.number, to.number + 1)
+    if is_scaled or initial.spec.replicas != service.spec.replicas:
+        spec = with_count_of(spec, service.spec)
     if _with_stop_policy_of(initial.spec, service.spec) != initial.spec:
         spec = _with_stop_policy_of(spec, service.spec)
     return spec
@@ -480,12 +495,6 @@ def _with_resolved_policy(
     policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)
     is_order_inferred = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
     return replace(status, policy=policy, may_stop_first=is_order_inferred)
-
-
-def _note(old: Service, new: Service) -> str:
-    if replace(old.spec, replicas=new.spec.replicas) == new.spec:
-        return f"scaled from {old.spec.replicas} to {new.spec.replicas}"
-    return "updated"
 
 
 def _add_revision(tx: Transaction, service: Service, note: str) -> None:

@@ -104,15 +104,10 @@ def is_stalled(view: ServiceView) -> bool:
     This happens if no node is suitable, another process holds a port, or the update policy
     tolerated failed slots.
     """
-    service, update = view.service, view.service.update
+    service = view.service
     if service.budget_wait or service.holds:
         return False
-    is_updated = (
-        update is not None
-        and update.state is UpdateState.COMPLETED
-        and update.revision == service.revision
-    )
-    return is_updated or _has_problem(view, ProblemCode.NO_NODE, ProblemCode.PORT_HELD)
+    return service.is_updated or _has_problem(view, ProblemCode.NO_NODE, ProblemCode.PORT_HELD)
 
 
 def _has_problem(view: ServiceView, *codes: ProblemCode) -> bool:

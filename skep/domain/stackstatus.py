@@ -211,8 +211,7 @@ def _find_tolerated_problem(view: ServiceView, *, is_complete: bool) -> StackWar
         return None
     is_within_ratio = (
         update is not None
-        and update.state is UpdateState.COMPLETED
-        and update.revision == service.revision
+        and service.is_updated
         and view.desired - len(update.failed_slots) <= view.running < view.desired
     )
     return StackWarningCode.TASKS_FAILED if is_within_ratio else None

@@ -120,6 +120,8 @@ def describe_service(old: Service | None, new: Service) -> list[str]:
         phrases.append(f"revision {new.revision}, replicas: {count}")
     elif old.revision != new.revision:
         phrases.append(", ".join([f"revision {new.revision}", *_describe_spec(old.spec, new.spec)]))
+    elif old.spec.replicas != new.spec.replicas:
+        phrases += _describe_spec(old.spec, new.spec)
     phrases += _describe_update(old.update if old else None, new.update)
     if new.is_removing and not (old and old.is_removing):
         phrases.append("being removed")

@@ -45,6 +45,7 @@ from skep.manager.services.runs import (
     replace_active_runs,
     supersede_runs,
 )
+from skep.manager.services.scaling import find_previous_release, is_same_release, with_count_of
 from skep.manager.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.stacks.core.stack_updates import restart_dependents
 from skep.manager.store.core.transaction import Transaction
@@ -239,7 +240,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         raise failed_precondition(f"service {service.name!r} is being removed")
     number = request.revision
     if number is None:
-        number = service.previous_revision
+        number = find_previous_release(tx, service)
     if number is None:
         raise failed_precondition(
             f"service {service.name!r} has no previous spec to roll back to; specify a revision "
@@ -254,14 +255,15 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
             f"{', '.join(map(str, available))}",
             {"field": "revision"},
         )
-    if row.spec == service.spec:
+    if is_same_release(row.spec, service.spec):
         raise failed_precondition(
             f"revision {number} of service {service.name!r} is identical to the current spec"
         )
     check_network_refs(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})
     check_published(tx, {"revision": row.spec})
-    check_members(tx, revisions.stack_name(tx, service), {"revision": row.spec}, is_rollback=True)
+    restored = with_count_of(row.spec, service.spec)
+    check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False
     )

@@ -46,6 +46,7 @@ from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services import failed_images
 from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retry_job
+from skep.manager.services.scaling import with_count_of
 from skep.manager.stacks.core import (
     docker_stacks,
     foreign_volumes,
@@ -301,6 +302,8 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
     their replica count and force-update counter.
     """
     spec, services = request.spec, []
+    if request.is_rollback:
+        spec = _keep_scaled_counts(tx, spec)
     nodes = tx.all(Node)
     for index, service_spec in enumerate(spec.services):
         service = tx.named(Service, service_spec.name)
@@ -316,6 +319,31 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
         services.append(service_spec)
     spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
     return spec if old is None or request.is_rollback else with_releases_of(spec, old.spec)
+
+
+def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
+    """Make a rollback keep the replica counts that the stack's current spec did not set."""
+    stack = tx.named(Stack, restored.name)
+    current = StackSpec(name=restored.name) if stack is None else stack.spec
+    deployed = {spec.name: spec.replicas for spec in current.services}
+    kept = list(restored.replicas_kept)
+    for spec in restored.services:
+        service = tx.named(Service, spec.name)
+        if service is None or spec.replicas == (count := service.spec.replicas):
+            continue
+        is_scaled = spec.name in current.replicas_kept or deployed.get(spec.name, count) != count
+        if with_count_of(spec, service.spec).replicas != count:
+            kept = [name for name in kept if name != spec.name]
+        elif is_scaled and spec.name not in kept:
+            kept.append(spec.name)
+    return replace(restored, replicas_kept=tuple(kept))
+
+
+def _without_kept_counts(stack: StackSpec) -> StackSpec:
+    """Clear the replica counts that come from the running services, and not from the stack file."""
+    kept = set(stack.replicas_kept)
+    services = (replace(s, replicas=0) if s.name in kept else s for s in stack.services)
+    return replace(stack, services=tuple(services))
 
 
 def _step_job_names(stack: Stack | None) -> frozenset[str]:
@@ -350,7 +378,7 @@ def _write_stack(
         tx.create(stack)
         add_revision(tx, stack, is_checked=is_checked, request=request)
         return stack
-    if old.spec == request.spec:
+    if _without_kept_counts(old.spec) == _without_kept_counts(request.spec):
         return old
     history = revisions_of(tx, old)
     if not history:

@@ -125,5 +125,5 @@ def _is_superseded(view: View, service: Service, status: UpdateStatus) -> bool:
     latest = view.get(Revision, revision_id(service.id, service.revision))
     is_finished = status.finished_at_ns is not None and not status.state.is_paused
     return (
-        is_finished and latest is not None and latest.created_at_ns > (status.finished_at_ns or 0)
+        is_finished and latest is not None and latest.updated_at_ns > (status.finished_at_ns or 0)
     )

@@ -94,7 +94,7 @@ def with_stack_label(labels: Pairs, stack: str) -> dict[str, str]:
 def current_spec(view: View, service: Service) -> ServiceSpec:
     """Return a service's latest spec.
 
-    It is read from the revision row, which is immutable, so that its conversion stays cached.
+    It is read from the revision row, which only scaling changes, so its conversion stays cached.
     """
     row = view.get(Revision, revision_id(service.id, service.revision))
     return service.spec if row is None else row.spec

@@ -21,7 +21,7 @@ def list_killed(view: View, snapshot: Snapshot) -> tuple[str, ...]:
     """
     service = snapshot.service
     revision = view.get(Revision, revision_id(service.id, service.revision))
-    since_ns = service.created_at_ns if revision is None else revision.created_at_ns
+    since_ns = service.created_at_ns if revision is None else revision.updated_at_ns
     names: dict[str, int] = {}
     for task in snapshot.tasks:
         status = task.status

@@ -181,7 +181,7 @@ class DependencyChecker:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
         if status.service.holds and status.desired:
             return False
-        if status.is_converged or (_is_updated(status) and not self._unready_tasks(status)):
+        if status.is_converged or (status.service.is_updated and not self._unready_tasks(status)):
             return True
         if status.phase is not Phase.STARTING or not status.running:
             return False
@@ -326,19 +326,6 @@ class DependencyChecker:
 def _has_no_node(task: Task) -> bool:
     cause = task.status.cause
     return task.node_id is None and cause is not None and cause.code is ProblemCode.NO_NODE
-
-
-def _is_updated(status: ServiceView) -> bool:
-    """Return whether the update to the service's current spec has completed.
-
-    Slots that the update was allowed to skip may still be failing.
-    """
-    update, service = status.service.update, status.service
-    return (
-        update is not None
-        and update.state is UpdateState.COMPLETED
-        and update.revision == service.revision
-    )
 
 
 def _has_deadline(status: ServiceView) -> bool:

@@ -18,6 +18,7 @@ from skep.manager.resources.core.files import collect_files
 from skep.manager.resources.core.networks import prune_networks
 from skep.manager.resources.core.stack_revisions import add_revision, record_failure
 from skep.manager.services import failed_images, revisions
+from skep.manager.services.scaling import scale
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
 from skep.manager.stacks.core.renames import settle_owners
@@ -61,6 +62,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         _record_partial(tx, stack, partial)
         return
     message = f"rolled back to revision {base.number} {cause}"
+    counts = _find_counts_to_restore(tx, stack, update)
     # Waiting services may have been changed by an earlier update that this one superseded.
     rolled_back = (
         _retain(tx, change, plan.retained[change.name], name, message)
@@ -69,6 +71,9 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         for change in update.services
     )
     changes = tuple(change for change in rolled_back if change is not None)
+    for scaled, count in counts.items():
+        if scaled not in plan.retained and (service := tx.named(Service, scaled)) is not None:
+            scale(tx, service, count)
     # Recreating a removed job would run it again.
     services = {spec.name for spec in plan.spec.services if not spec.mode.is_job}
     changes += tuple(
@@ -96,6 +101,18 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
     add_revision(
         tx, stack, note, partial, is_checked=base.is_checked, is_automatic=True, restored=base
     )
+
+
+def _find_counts_to_restore(tx: Transaction, stack: Stack, update: StackUpdate) -> dict[str, int]:
+    """Return the earlier counts of the services that an update scaled, and nobody has since."""
+    deployed = {spec.name: spec.replicas for spec in stack.spec.services}
+    return {
+        change.name: change.replicas_before
+        for change in update.services
+        if change.replicas_before is not None
+        and (service := tx.named(Service, change.name)) is not None
+        and service.spec.replicas == deployed.get(change.name)
+    }
 
 
 def _restores_nothing(

@@ -23,6 +23,7 @@ from skep.manager.resources.core.networks import prune_networks
 from skep.manager.resources.core.stack_revisions import record_failure
 from skep.manager.services import failed_images, revisions
 from skep.manager.services.authors import author_of
+from skep.manager.services.scaling import is_same_release
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
 from skep.manager.stacks.core.release_watch import start_watch
@@ -56,10 +57,12 @@ def start_update(
         if tx.named(Service, change.name) is not None or change.is_waiting
     }
     is_same = old is not None and old.revision == stack.revision
+    counts = _find_previous_counts(tx, earlier)
     changes = [
         ServiceChange(
             name=name,
             before=earlier[name].before if name in earlier else revision,
+            replicas_before=counts.get(name),
             is_waiting=False,
             since_ns=tx.now_ns,
         )
@@ -86,6 +89,23 @@ def start_update(
         author=author_of(tx),
         restorable=_find_restorable(tx, stack, removed, writers),
     )
+
+
+def _find_previous_counts(
+    tx: Transaction, earlier: Mapping[str, ServiceChange]
+) -> dict[str, int | None]:
+    """Return the counts of services before a deploy, or an `earlier` one, only scaled them."""
+    counts: dict[str, int | None] = {}
+    for old, new in tx.rows():
+        if isinstance(old, Service) and isinstance(new, Service):
+            change = earlier.get(old.name)
+            if change is not None and change.replicas_before is not None:
+                counts[old.name] = change.replicas_before
+            elif old.revision == new.revision and old.spec.replicas != new.spec.replicas:
+                base = tx.get(Revision, revision_id(old.id, change.before or 0)) if change else None
+                is_released = base is not None and base.number != old.revision
+                counts[old.name] = (base if base and is_released else old).spec.replicas
+    return counts
 
 
 def _find_restorable(
@@ -275,6 +295,7 @@ def complete(tx: Transaction, stack: Stack) -> None:
     if update.prune:
         prune_networks(tx, stack, stack.spec)
     rows = ((spec, tx.named(Service, spec.name)) for spec in stack.spec.services)
-    failed_images.clear_failed(tx, stack.name, (s for s, row in rows if row and row.spec == s))
+    running = (spec for spec, row in rows if row and is_same_release(row.spec, spec))
+    failed_images.clear_failed(tx, stack.name, running)
     collect_files(tx, stack)
     settle_owners(tx, stack)

@@ -2,12 +2,15 @@
 
 These components write tasks, allocations, and status. A spec determines what runs and with which
 privileges, so writing one requires an authenticated caller; see `skep.manager.services.authors`.
+The replica count is exempt, because it grants no privileges.
 """
 
 from __future__ import annotations
 
+from skep.domain.base import replace
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.service import ServiceSpec
 from skep.manager.store.core.transaction import Transaction
 
 _WITH_SPECS = (Service, Revision, Stack, StackRevision)
@@ -20,7 +23,13 @@ def check_system_writes(tx: Transaction) -> None:
     for before, after in tx.rows():
         if isinstance(after, _WITH_SPECS):
             old = getattr(before, "spec", None)
-            if old is not after.spec and old != after.spec:
+            if old is not after.spec and not _is_same_or_scaled(old, after.spec):
                 raise AssertionError(
                     f"{type(after).__name__} {after.id}: writing a spec requires an author"
                 )
+
+
+def _is_same_or_scaled(old: object, new: object) -> bool:
+    if isinstance(old, ServiceSpec) and isinstance(new, ServiceSpec):
+        return replace(old, replicas=new.replicas) == new
+    return old == new

@@ -36,6 +36,7 @@ from skep.client import (
     FailedPrecondition,
     InvalidArgument,
     NotFound,
+    Superseded,
     Unsupported,
 )
 from skep.client.convergence import is_paused
@@ -198,6 +199,10 @@ def scale(options: ServiceScaleOptions) -> None:
             print(f"{name} scaled to {replicas}", flush=True)
         async with _storage_notes(cluster, updated, options):
             await _wait(cluster, updated, options)
+        for service in () if options.detach else updated:
+            count = (await cluster.services.get(service.id)).service.spec.replicas
+            if count != service.spec.replicas:
+                raise Superseded(f"{service.name}: superseded by a request to scale to {count}")
 
     session.run(options, script)
 

@@ -162,7 +162,7 @@ class Service(Object, frozen=True, kw_only=True):
     name: str
     spec: ServiceSpec
     revision: int = 1
-    """Incremented with every new spec."""
+    """Incremented with every new spec, but not by scaling."""
     task_revision: int = 1
     """The revision that tasks should run: the oldest one with the same task definition as the
     current spec. Scaling therefore replaces no tasks, and tasks from before an update remain valid
@@ -215,12 +215,25 @@ class Service(Object, frozen=True, kw_only=True):
     """The memory that each task reserved when the cluster was restored. It stands in for the lost
     task history when the scheduler exempts replacements from the system's reserve.
     """
+    scaled_revision: int = 0
+    """The revision that was current when a user last scaled the service, or 0."""
 
     def hold_reason(self, slot: int | None = None) -> str:
         """Return why an operation keeps a slot (by default, any slot) stopped, or ""."""
         holds = [hold for hold in self.holds if slot is None or hold.covers(slot)]
         waiting = "waiting for its dependencies to start" if holds else ""
         return next((hold.reason for hold in holds if not hold.is_released), waiting)
+
+    @property
+    def is_updated(self) -> bool:
+        """Whether the last change that a user requested is an update, and it has completed."""
+        update = self.update
+        return (
+            update is not None
+            and update.state is UpdateState.COMPLETED
+            and update.revision == self.revision
+            and not update.is_superseded
+        )
 
     @property
     def is_rolled_back(self) -> bool:
@@ -236,7 +249,7 @@ class Service(Object, frozen=True, kw_only=True):
         is_auto_rollback = (
             update is not None
             and update.state.is_rollback
-            and not update.is_requested
+            and not (update.is_requested or update.is_superseded)
             # A rollback creates its own revision. Any later revision takes precedence.
             and update.revision + 1 == self.revision
         )

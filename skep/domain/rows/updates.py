@@ -83,6 +83,10 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """Whether a rollback was requested by a user rather than triggered by the update policy."""
     ignores_budget: bool = False
     """Whether a user has overridden the disruption budget for this update or rollback."""
+    is_superseded: bool = False
+    """Whether a user has scaled the service since the update completed or the rollback started. The
+    outcome then says nothing about the latest change.
+    """
 
     @property
     def is_unproven(self) -> bool:
@@ -115,6 +119,8 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     """
     ignores_budget: bool = False
     """Whether a user has overridden the disruption budget for a change that is still waiting."""
+    replicas_before: int | None = None
+    """The replica count that a rollback restores, if the update has only scaled the service."""
 
 
 class PartialRollback(Struct, frozen=True, kw_only=True):

@@ -1,0 +1,61 @@
+"""The replica count of a service, which changes independently of its releases.
+
+`Service.spec.replicas` is the current count. Scaling adds no revision, and a rollback keeps the
+count. Each revision records the count at which it last ran, because the rules for its remaining
+tasks depend on it, such as disruption budgets.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import has_writable_storage, writable_storage_of
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+def is_same_release(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether two specs are equal apart from their replica counts."""
+    return replace(old, replicas=new.replicas) == new
+
+
+def scale(tx: Transaction, service: Service, replicas: int) -> Service:
+    """Write a service with a new replica count, and return it. The caller checks quotas."""
+    scaled = replace(service, spec=replace(service.spec, replicas=replicas))
+    tx.update(scaled)
+    current = tx.get(Revision, revision_id(service.id, service.revision))
+    if current is not None and current.spec.replicas != replicas:
+        tx.update(replace(current, spec=scaled.spec))
+    return scaled
+
+
+def with_count_of(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Return the spec that a rollback restores, with the current replica count.
+
+    A spec that stores its data differently keeps its own count. For example, four replicas of a
+    stateless release must not become four writers of the previous release's SQLite file.
+    """
+
+    def layout(spec: ServiceSpec) -> object:
+        return spec.has_members, {(item.kind, item.name) for item in writable_storage_of(spec)}
+
+    has_other_storage = layout(restored) != layout(current) and has_writable_storage(restored)
+    if restored.mode is not current.mode or (has_other_storage and current.replicas):
+        return restored
+    return replace(restored, replicas=current.replicas)
+
+
+def find_previous_release(view: View, service: Service) -> int | None:
+    """Return the default target of a manual rollback, or None if there is none.
+
+    Revisions that Skep 0.2.0 created by scaling are skipped.
+    """
+    number = service.previous_revision
+    while number is not None:
+        row = view.get(Revision, revision_id(service.id, number))
+        if row is None or not is_same_release(row.spec, service.spec):
+            break
+        is_first = number == 1 or row.note.startswith("automatic rollback")
+        number = None if is_first else number - 1
+    return number
