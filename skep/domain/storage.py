@@ -192,9 +192,10 @@ def is_single_replica(spec: ServiceSpec) -> bool:
     """Return whether a service is replicated and has at most one replica.
 
     This includes a service that is scaled to zero, so that stopping a service does not change its
-    guarantees.
+    guarantees. For the same reason, an autoscaled service is judged by its maximum.
     """
-    return spec.mode is ServiceMode.REPLICATED and spec.replicas <= 1
+    replicas = spec.replicas if spec.autoscale is None else spec.autoscale.max_replicas
+    return spec.mode is ServiceMode.REPLICATED and replicas <= 1
 
 
 def may_retain_anonymous_volumes(spec: ServiceSpec) -> bool:

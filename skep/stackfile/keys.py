@@ -134,9 +134,15 @@ BUILD = Section(
     ),
 )
 BUILD_SECRET = Section("a secret", supported=_set("source target uid gid mode"))
+AUTOSCALE = _options("x-autoscale")
+QUEUE = _options("x-autoscale.queue")
 BACKUP = _options("x-backup", "before after")
 RETENTION = _options("x-backup.keep")
-DEPLOY = _options("deploy", "x-on-disconnect")
+DEPLOY = _options(
+    "deploy",
+    "x-on-disconnect",
+    unsupported={"x-autoscale": "move it up one level, next to 'deploy'"},
+)
 # The sections of a service that are read generically from their option types, by path.
 SECTIONS = {
     path: _options(path)

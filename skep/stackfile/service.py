@@ -26,7 +26,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.stackfile import backups, budgets, container, keys, nodes, run
+from skep.stackfile import autoscale, backups, budgets, container, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
@@ -52,6 +52,7 @@ _READ_SEPARATELY = (
     *("task.run.container.labels", "task.placement.platforms", "ports"),
     *("task.stop_after_disconnect_ns", "has_members"),
 )
+_LONG_RUNNING_KEYS = {"restart", "deploy", "x-may-complete", autoscale.KEY}
 _OPTIONS = tuple(option for option in SERVICE if option.field not in _READ_SEPARATELY)
 _READERS: Readers = {**run.READERS, **container.READERS}
 
@@ -122,7 +123,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
     spec = with_members(_build_spec(cursor, name, settings), fields, context.stack_name)
-    if not (spec.has_members or fields.by_key.keys() & {"restart", "deploy", "x-may-complete"}):
+    if not (spec.has_members or fields.by_key.keys() & _LONG_RUNNING_KEYS):
         # Compose restarts nothing by default, so this could be a one-shot service.
         one_shot = with_value(spec, "task.restart.may_complete", True)
         spec = one_shot if one_shot.may_complete else spec
@@ -134,6 +135,8 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     if cursor.engine != DOCKER:
         fields.read("labels", _container_labels, None)
     has_explicit_replicas = check_replicas(fields, deploy, spec.mode)
+    if spec.autoscale is not None and spec.mode.is_counted:
+        spec = with_value(spec, "replicas", spec.autoscale.clamp(spec.replicas))
     if problems.count == error_count:
         _validate_spec(cursor, spec)
         _warn_about_updates(deploy, spec, ports)
@@ -184,6 +187,7 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
         settings["task.run.ready"] = fields.read("x-ready", read_ready, None)
     if "x-schedule" in fields:
         settings["schedule"] = fields.read("x-schedule", _schedule, None)
+    settings["autoscale"] = fields.read(autoscale.KEY, autoscale.read_autoscale, None)
     if budgets.KEY in fields:
         settings["disruption_budget"] = fields.read(budgets.KEY, budgets.read_budget, None)
     return settings | fields.read_settings("logging", read_log)

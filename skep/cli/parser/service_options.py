@@ -80,10 +80,24 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     schedule_history: str | None
     max_unavailable: str | None
     disruption_group: str | None
+    autoscale_min: str | None
+    autoscale_max: str | None
+    autoscale_cpu: str | None
+    autoscale_requests: str | None
+    autoscale_queue_target: str | None
+    autoscale_queue_cmd: str | None
+    autoscale_queue_url: str | None
+    autoscale_queue_field: str | None
+    autoscale_queue_interval: str | None
+    autoscale_queue_timeout: str | None
+    autoscale_down_delay: str | None
+    autoscale_idle_timeout: str | None
+    autoscale_wake_timeout: str | None
     on_disconnect: str | None
     scratch_volumes: bool | None
     no_healthcheck: bool | None
     no_ready: bool | None
+    no_autoscale: bool | None
     no_resolve_image: bool
     log_opt: list[str]
     command: list[str]
@@ -178,6 +192,8 @@ def add_to(command: Parser, *, is_new: bool) -> None:
     command.add_argument("--no-healthcheck", action="store_true", default=None, help=text)
     text = "remove the readiness check; a healthy task is considered ready"
     command.add_argument("--no-ready", action="store_true", default=None, help=text)
+    text = "disable autoscaling, and keep the current number of tasks"
+    command.add_argument("--no-autoscale", action="store_true", default=None, help=text)
     command.switch("--no-resolve-image", "do not query the registry to resolve the image digest")
     log = LogPolicy()
     default = f" (default: max-size={log.max_bytes >> 20}M, max-file={log.max_files})"

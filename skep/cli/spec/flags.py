@@ -12,7 +12,7 @@ from skep.cli.parser.service_options import (
     ServiceSpecOptions,
     ServiceUpdateOptions,
 )
-from skep.cli.spec import lists
+from skep.cli.spec import autoscale, lists
 from skep.cli.spec.lists import named_values, read
 from skep.domain import wire_text
 from skep.domain.base import pairs, replace
@@ -118,6 +118,7 @@ def replace_field_with_flag(message: str, *, is_new: bool) -> str:
         if (flag := option.flag)
     }
     flags["task.run.container.network_mode"] = flags["task.networks"]
+    flags |= {"autoscale": "--autoscale-*", "autoscale.queue": "--autoscale-queue-*"}
     matches = [field for field in flags if f"{path}.".startswith(f"{field}.")]
     if not problem or not matches:
         return message
@@ -208,7 +209,10 @@ def _shared_edit(options: ServiceSpecOptions) -> Edit:
             spec = _with_schedule(spec, dict(specified).get(f"{_SCHEDULE}cron"))
         if any(field.startswith("disruption_budget.") for field, _ in specified):
             spec = replace(spec, disruption_budget=spec.disruption_budget or DisruptionBudget())
+        spec = autoscale.apply_flags(spec, dict(specified), disable=bool(options.no_autoscale))
         for field, value in specified:
+            if field.startswith(autoscale.PREFIX):
+                continue
             if spec.schedule is not None or not field.startswith(_SCHEDULE):
                 spec = with_value(spec, field, value)
             if field == "task.stop_after_disconnect_ns":

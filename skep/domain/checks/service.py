@@ -9,6 +9,7 @@ import ipaddress
 import re
 
 from skep.domain.base import Pairs, Struct, encode, replace
+from skep.domain.checks.autoscale import check_autoscale
 from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
 from skep.domain.checks.container import check_container, check_files, check_network_mode
@@ -128,6 +129,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     check_mode(spec, field)
     check_budget(spec, field)
     check_backup(spec, field)
+    check_autoscale(spec, field)
     check_members(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.options import confinement
+from skep.domain.options.autoscale import AUTOSCALE, AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP, BACKUP_DEFAULTS
 from skep.domain.options.budgets import BUDGET
 from skep.domain.options.container import CONTAINER
@@ -259,6 +260,7 @@ DEFAULT_SPEC = ServiceSpec(
     task=TaskSpec(run=RunSpec(health=HealthCheck(), ready=READY_DEFAULTS, leader=LEADER_DEFAULTS)),
     schedule=Schedule(cron=""),
     backup=BACKUP_DEFAULTS,
+    autoscale=AUTOSCALE_DEFAULTS,
 )
 # Fields that are set by Skep or outside this table.
 _INTERNAL_OPTIONS = tuple(
@@ -392,6 +394,7 @@ SERVICE = (
     *within("schedule", "x-schedule.", "", SCHEDULE),
     *within("disruption_budget", "x-disruption-budget.", "", BUDGET),
     *within("backup", "x-backup.", "", BACKUP),
+    *within("autoscale", "x-autoscale.", "", AUTOSCALE, "autoscale-"),
     Option("task.stop_after_disconnect_ns", ON_DISCONNECT, "x-on-disconnect")
     .with_flag(
         "on-disconnect",

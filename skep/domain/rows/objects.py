@@ -30,6 +30,7 @@ from skep.domain.base import (
     wire_name,
 )
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
+from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause
@@ -217,6 +218,8 @@ class Service(Object, frozen=True, kw_only=True):
     """
     scaled_revision: int = 0
     """The revision that was current when a user last scaled the service, or 0."""
+    autoscale: AutoscaleStatus | None = None
+    """The status of automatic scaling. Absent until there is something to report."""
 
     def hold_reason(self, slot: int | None = None) -> str:
         """Return why an operation keeps a slot (by default, any slot) stopped, or ""."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import SECOND_NS, Pairs, Struct, replace
+from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
@@ -443,6 +444,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     disruption_budget: DisruptionBudget | None = None
     """If absent, `skep.domain.members.budget_of` chooses the default."""
     backup: BackupSpec | None = None
+    autoscale: AutoscaleSpec | None = None
+    """If set, the leader adjusts `replicas`, and deploys and rollbacks preserve it."""
 
     @property
     def restart(self) -> RestartPolicy:

@@ -129,7 +129,7 @@ def test_every_key_is_covered() -> None:
     # Networks, containers, jobs, routes, hooks, backups, dependencies and env files have separate
     # tests.
     covered |= {"env_file", "depends_on", "x-max-concurrent", "x-time-limit", "x-http", "x-backup"}
-    covered |= {"x-disruption-budget"}
+    covered |= {"x-disruption-budget", "x-autoscale"}
     covered |= {"pre_start", "post_start", "pre_stop"}
     covered |= {"x-members", "x-ready", "x-tcp"}
     covered |= {"container_name", "links", "external_links"}

@@ -1,0 +1,1 @@
+"""Adjusts the replica counts of services that have `x-autoscale`."""

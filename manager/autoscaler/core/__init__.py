@@ -1,0 +1,1 @@
+"""The rules of autoscaling, without I/O."""

@@ -1,0 +1,92 @@
+"""Cross-field rules for services with `x-autoscale`."""
+
+from __future__ import annotations
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.spec.autoscale import TOLERANCE, AutoscaleSpec, QueueSpec
+from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdateOrder
+from skep.domain.storage import StorageKind, writable_storage_of
+from skep.errors import invalid_field
+
+MAX_QUEUE_TIMEOUT_S = 60
+"""A poll keeps a stream to the leader open, so it must end soon."""
+_ONE_CPU_NANO = 10**9
+
+
+def cpu_target(spec: ServiceSpec) -> float | None:
+    """Return the number of CPUs that each task should use, or None without a CPU target."""
+    if spec.autoscale is None or spec.autoscale.cpu_percent is None:
+        return None
+    base = spec.task.reservations.cpu_nano or spec.task.limits.cpu_nano or _ONE_CPU_NANO
+    return base * spec.autoscale.cpu_percent / 100 / _ONE_CPU_NANO
+
+
+def check_autoscale(spec: ServiceSpec, field: str) -> None:
+    """Raise Rejected if a service cannot be scaled as its `x-autoscale` specifies."""
+    policy, field = spec.autoscale, f"{field}.autoscale"
+    if policy is None:
+        return
+    if spec.mode is not ServiceMode.REPLICATED:
+        raise invalid_field(
+            field,
+            f"autoscaling is not supported in mode '{spec.mode.value}'; use mode 'replicated' or "
+            "remove it",
+        )
+    if spec.has_members:
+        raise invalid_field(
+            field,
+            "autoscaling cannot be combined with x-members, because members must join and leave "
+            "the application's cluster; remove one of them",
+        )
+    if not policy.max_replicas:
+        raise invalid_field(f"{field}.max_replicas", "a maximum number of replicas is required")
+    if policy.min_replicas > policy.max_replicas:
+        raise invalid_field(
+            f"{field}.min_replicas",
+            f"{policy.min_replicas} is greater than the maximum of {policy.max_replicas}",
+        )
+    if policy.max_replicas > 1:
+        _check_storage(spec, f"{field}.max_replicas")
+    _check_metrics(spec, policy, field)
+
+
+def _check_storage(spec: ServiceSpec, field: str) -> None:
+    for storage in writable_storage_of(replace(spec, autoscale=None, replicas=1)):
+        if storage.kind is StorageKind.ANONYMOUS:
+            remedy = "set 'x-scratch-volumes: true' if its data is disposable"
+        elif spec.update.order is not UpdateOrder.START_FIRST:
+            remedy = "set the update order to start-first if concurrent writers are safe"
+        else:
+            continue
+        raise invalid_field(
+            field,
+            f"must be 1, because {storage.mount.target[:80]} is single-writer storage; mount it "
+            f"read-only, or {remedy}",
+        )
+
+
+def _check_metrics(spec: ServiceSpec, policy: AutoscaleSpec, field: str) -> None:
+    if not policy.has_metric and policy.max_replicas > max(policy.min_replicas, 1):
+        raise invalid_field(
+            f"{field}.max_replicas",
+            f"scaling up to {policy.max_replicas} replicas requires a metric; add a target for "
+            "cpu, requests_per_second or queue",
+        )
+    target, limit = cpu_target(spec), spec.task.limits.cpu_nano
+    if target is not None and limit is not None and target * TOLERANCE >= limit / _ONE_CPU_NANO:
+        raise invalid_field(
+            f"{field}.cpu_percent",
+            f"the service would never scale up, because the target of {target:g} CPUs is more "
+            f"than 90% of its limit of {limit / _ONE_CPU_NANO:g}; lower the target",
+        )
+    if policy.queue is not None:
+        _check_queue(policy.queue, f"{field}.queue")
+
+
+def _check_queue(queue: QueueSpec, field: str) -> None:
+    if bool(queue.command) == bool(queue.url):
+        raise invalid_field(field, "requires either a command or a URL that reports the length")
+    if not queue.target:
+        raise invalid_field(f"{field}.target", "the number of items per replica is required")
+    if queue.timeout_ns > MAX_QUEUE_TIMEOUT_S * SECOND_NS:
+        raise invalid_field(f"{field}.timeout_ns", f"must be at most {MAX_QUEUE_TIMEOUT_S}s")
