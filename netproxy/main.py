@@ -179,7 +179,7 @@ async def serve(options: Options) -> int:
         env, options, worker_calls(network, ids[1], plane.dataplane), plane, network
     )
     handlers = workercalls.add_traffic_handler(
-        handlers, partial(_traffic, plane.stats, relay), partial(_requests, router)
+        handlers, partial(_traffic, plane.stats, relay), router.counters if router else None
     )
     calls = await _listen(
         env, options.attach, status.add_status_handler(handlers, progress, network)
@@ -261,10 +261,6 @@ def _traffic(stats: Callable[[], Stats], relay: Relay) -> Iterator[TrafficCount]
     return itertools.chain(traffic.kernel_counts(stats()), traffic.relay_counts(relayed))
 
 
-async def _requests(router: RouterServer | None) -> tuple[TrafficCount, ...]:
-    return () if router is None else await router.requests()
-
-
 def _serve_metrics(options: Options, credentials: Credentials) -> None:
     telemetry.serve(options.metrics, credentials)
     telemetry.watch_certificate(credentials)
@@ -304,7 +300,7 @@ async def _serve_router(
         quarantine.quarantine_path(Path(directory).parent, Path(directory), error)
         router = RouterServer(Path(directory), addressing, host, on_ready)
         await router.start()
-    metrics.requests = lambda: router.request_counts
+    metrics.requests = lambda: router.counters.latest
     network.on_applied = router.update
     network.on_router_files = router.set_files
     return router

@@ -59,7 +59,7 @@ from skep.worker.adapters.fingerprint import read_fingerprint
 from skep.worker.adapters.installation import start_installation
 from skep.worker.adapters.membership import Membership
 from skep.worker.adapters.memory import OomMonitor
-from skep.worker.adapters.meter import Meter
+from skep.worker.adapters.meter import CpuMeter, Meter
 from skep.worker.adapters.metrics import (
     AgentMetrics,
     DiskMetrics,
@@ -92,6 +92,7 @@ from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from skep.worker.images.adapters.peers import node_links
 from skep.worker.images.managers import ManagerClient
 from skep.worker.purge import purge_tasks, saved_assignments
+from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session import manager_addresses
 from skep.worker.session.actor import NodeRemoved
 from skep.worker.storage.adapters.confined import ConfinedGluster
@@ -247,6 +248,12 @@ async def _run(
             Attacher(engines.process, lambda task_id, why: agent.fail_task(task_id, why)),
         ).start,
         images=images.receive_push,
+        read_metrics=MetricsReader(
+            env,
+            lambda: agent.tasks,
+            CpuMeter(env, _usages(engines)).read,
+            engines.network.router_counters,
+        ).read,
         on_task_change=reclaimer.measure_soon,
     )
     agent_config = AgentConfig(

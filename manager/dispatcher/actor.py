@@ -16,6 +16,10 @@ from functools import partial
 from skep.api import codec
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId
 from skep.domain.identity import current_caller
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    MetricsResponse,
+)
 from skep.domain.messages.managers import CopyVerdict, ManagerReport, NetproxyProgress
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
@@ -351,6 +355,10 @@ class Dispatcher(Actor[Tick]):
     async def query_paths(self, node_id: NodeId, request: PathRequest) -> PathResponse:
         """Probe a node for host paths, with the same conditions as `query_image`."""
         return await self._connected(node_id).query_paths(request)
+
+    async def query_metrics(self, node_id: NodeId, request: MetricsRequest) -> MetricsResponse:
+        """Poll a node's counters, with the same conditions as `query_image`."""
+        return await self._connected(node_id).query_metrics(request)
 
     def _connected(self, node_id: NodeId) -> Session:
         if (session := self._sessions.get(node_id)) is None:

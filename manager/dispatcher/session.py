@@ -15,6 +15,10 @@ from dataclasses import dataclass, field
 from skep.api import codec
 from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.digest import is_digest
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    MetricsResponse,
+)
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
     AssignmentSet,
@@ -89,6 +93,7 @@ class Session:
     _confirmed: set[TaskId] = field(default_factory=set)
     _image_requests: dict[str, Reply[ImageResponse]] = field(default_factory=dict)
     _path_requests: dict[str, Reply[PathResponse]] = field(default_factory=dict)
+    _metrics_requests: dict[str, Reply[MetricsResponse]] = field(default_factory=dict)
     _end: CallError | None = None
 
     def changed(self, *, has_new_policies: bool = False) -> None:
@@ -141,6 +146,15 @@ class Session:
         finally:
             del self._path_requests[request.request_id]
 
+    async def query_metrics(self, request: MetricsRequest) -> MetricsResponse:
+        """Poll the worker's counters, with the same conditions as `query_image`."""
+        reply = self._metrics_requests[request.request_id] = Reply()
+        try:
+            self.send(LeaderMessage(metrics=request))
+            return await reply.wait()
+        finally:
+            del self._metrics_requests[request.request_id]
+
     def end(self, error: CallError) -> None:
         """Close the session with an error."""
         self._end = error
@@ -161,7 +175,7 @@ class Session:
                     await self.env.clock.sleep(COALESCE_S)
         finally:
             reader.cancel()
-            for requests in (self._image_requests, self._path_requests):
+            for requests in (self._image_requests, self._path_requests, self._metrics_requests):
                 for reply in requests.values():
                     reply.fail(Retryable(f"the session with node {self.node_id} was closed"))
         error = None if reader.cancelled() or not reader.done() else reader.exception()
@@ -204,6 +218,8 @@ class Session:
                 self._image_requests[message.image.request_id].set(_validated(message.image))
             elif message.paths is not None and message.paths.request_id in self._path_requests:
                 self._path_requests[message.paths.request_id].set(message.paths)
+            elif message.metrics and message.metrics.request_id in self._metrics_requests:
+                self._metrics_requests[message.metrics.request_id].set(message.metrics)
 
     async def _send(self, message: LeaderMessage) -> None:
         await self.stream.send(codec.encode(message))

@@ -12,11 +12,12 @@ import math
 from collections.abc import Iterable, Sequence
 
 from skep.api import codec
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import (
     LATENCY_BOUNDS_S,
     MEASURES,
+    REQUEST_SUBJECTS,
     STEP_S,
     Annotation,
     FollowHistoryRequest,
@@ -29,6 +30,7 @@ from skep.domain.messages.history import (
     SampleBatch,
     Series,
     Subject,
+    create_batch,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
@@ -62,6 +64,8 @@ PERIOD_S = 10.0
 FIRST_PERIOD_S = 0.5
 # Samples from all nodes have arrived after this delay.
 LAG_S = 12
+# Routers report each sample at once, so it reaches the leader within this time.
+REQUESTS_DELAY_S = 2
 CALL_DEADLINE_S = 5.0
 # A node's clock can be off by any amount. Smaller differences are attributed to network latency.
 SKEW_S = 2
@@ -225,7 +229,10 @@ class TimeSeriesService:
         if self._disk is None:
             raise CallError(Code.UNAVAILABLE, "metrics history is not available on this manager")
         step_s, count = _validate_query(request)
-        first_s = ((self._now_s() - LAG_S) // step_s - count) * step_s
+        is_prompt = self._leader.is_leader and SUBJECTS[request.of] in REQUEST_SUBJECTS
+        # The last sample of a step is taken `STEP_S` before the step ends.
+        lag_s = REQUESTS_DELAY_S - STEP_S if is_prompt else LAG_S
+        first_s = ((self._now_s() - lag_s) // step_s - count) * step_s
         names = self._storage_names(request)
         scope = HistoryOf.SERVICES if request.of is HistoryOf.STACKS else request.of
         query, table = RangeQuery(scope, names, first_s, count, step_s), Table()
@@ -287,12 +294,12 @@ def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, 
     for batch in report.batches[-HOUR_S // STEP_S :]:
         samples = tuple(
             sample
-            for sample in batch.samples
+            for sample in batch.samples + batch.details
             if len(sample.service) + len(sample.name) <= NAME_LIMIT
         )
         at_s = batch.at_s - shift
         if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
-            batches.append(replace(batch, at_s=at_s // STEP_S * STEP_S, samples=samples))
+            batches.append(create_batch(at_s // STEP_S * STEP_S, samples))
     return tuple(batches)
 
 
@@ -324,7 +331,7 @@ def _validate_query(request: GetHistoryRequest) -> tuple[int, int]:
 def _build_series(subject: Subject, table: Table) -> Iterable[Series]:
     for name, columns in sorted(table.items()):
         measures = list(zip(MEASURES[subject], columns, strict=True))
-        if subject is Subject.HOST:
+        if subject in REQUEST_SUBJECTS:
             counts = [column for _, column in measures[2:]]
             histograms = list(zip(*counts, strict=True))
             measures = measures[:2]

@@ -21,6 +21,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from skep.domain.messages.attach import TrafficCount
+from skep.domain.messages.history import Subject
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.netproxy.relay.adapters.pool import Relay
@@ -115,9 +116,13 @@ class Metrics(Collector):
             "skep_netproxy_requests", "HTTP requests served by the ingress router.", labels=labels
         )
         failed = CounterMetricFamily(
-            "skep_netproxy_request_errors", "HTTP responses with a 5xx status.", labels=labels
+            "skep_netproxy_request_errors",
+            "Requests with a 5xx or 499 status, or a gRPC server error.",
+            labels=labels,
         )
         for count in self.requests():
+            if count.subject is not Subject.HOST:
+                continue
             key = (count.service, count.name)
             served.add_metric(key, count.values[0])
             failed.add_metric(key, count.values[1])

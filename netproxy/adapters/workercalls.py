@@ -24,6 +24,11 @@ from skep.domain.messages.attach import (
     TrafficRequest,
     TrafficResponse,
 )
+from skep.domain.messages.history import DETAILS
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    RouterCounters,
+)
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     NO_ENCRYPTION,
@@ -36,6 +41,7 @@ from skep.netproxy.relay.adapters.listeners import OWNER_UID
 from skep.netproxy.relay.adapters.reserved_ports import PortReserver
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6
+from skep.netproxy.router.adapters.counters import RequestCounters
 from skep.runtime import quarantine
 from skep.runtime.env import Env, Service
 
@@ -86,9 +92,9 @@ def add_facts_handler(
 def add_traffic_handler(
     calls: Service,
     counts: Callable[[], Iterable[TrafficCount]],
-    requests: Callable[[], Awaitable[Iterable[TrafficCount]]],
+    requests: RequestCounters | None,
 ) -> Service:
-    """Return `calls` with a Traffic handler that reports traffic counters.
+    """Return `calls` with the Traffic and CountRequests handlers, which report counters.
 
     Connection counters are read in a thread because reading them from the kernel is slow.
     """
@@ -96,9 +102,19 @@ def add_traffic_handler(
     async def handle(data: bytes) -> bytes:
         codec.decode(TrafficRequest, data)
         found = await asyncio.to_thread(lambda: tuple(counts()))
-        return codec.encode(TrafficResponse(counts=(*found, *await requests())))
+        found += await requests.read_history() if requests else ()
+        response = TrafficResponse(
+            counts=tuple(count for count in found if count.subject not in DETAILS),
+            details=tuple(count for count in found if count.subject in DETAILS),
+        )
+        return codec.encode(response)
 
-    return Service({**calls.calls, f"{SERVICE}/Traffic": handle}, calls.streams)
+    async def count_requests(data: bytes) -> bytes:
+        service_ids = codec.decode(MetricsRequest, data).service_ids
+        return codec.encode(await requests.read_live(service_ids) if requests else RouterCounters())
+
+    handlers = {f"{SERVICE}/Traffic": handle, f"{SERVICE}/CountRequests": count_requests}
+    return Service({**calls.calls, **handlers}, calls.streams)
 
 
 ROUTER_PORTS_FILE = "held-router-ports"

@@ -144,6 +144,12 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "statuses": Budget(items=PATHS_LIMIT),
         "volumes": Budget(length=1 * KIB, items=PATHS_LIMIT),
     },
+    "MetricsResponse": {"request_id": WORD, "tasks": Budget(items=5000)},
+    "TaskCpu": {"task_id": WORD},
+    "RouterCounters": {"epoch": WORD, "services": Budget(items=5000)},
+    # Each of the 20 buckets can have counts for both revisions.
+    "ServiceCounters": {"service_id": WORD, "buckets": Budget(items=64, total=10_000)},
+    "BucketCounts": {"latencies": Budget(items=32)},
     "PathStatus": {"identity": WORD},
     "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
     "LogsHeader": _HEADER,
@@ -164,7 +170,10 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ImageReport": {"digest": WORD, "problem": TEXT},
     # Agents send up to 60 at a time.
     "HistoryReport": {"moments": Budget(items=120)},
-    "Moment": {"readings": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT)},
+    "Moment": {
+        "readings": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
+        "details": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
+    },
     "Reading": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,
     "ExecOutput": {

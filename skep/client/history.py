@@ -22,7 +22,8 @@ class History(ResourceClient):
         """Query time series and their annotations.
 
         Args:
-            kind: Whether to query stacks, services, tasks, nodes, ports or hosts.
+            kind: Whether to query stacks, services, tasks, nodes, ports or hosts, or requests by
+                protocol or by revision. Revisions have data only during a canary release.
             *names: Names to select, such as "shop_web.1" for a task. Defaults to all.
             since_s: How many seconds to go back, up to 14 days.
             step_s: Seconds between points. Must be a multiple of 5. Values of 60 or more must be a

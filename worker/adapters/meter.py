@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from skep.domain.messages.attach import TrafficCount
@@ -34,7 +34,7 @@ class Meter:
         tasks: Callable[[], Iterable[TaskMachine]],
         usages: Callable[[kernelfiles.Read], Mapping[str, Callable[[int], TaskUsage | None]]],
         directory: Path,
-        traffic: Callable[[], Awaitable[Iterable[TrafficCount]]],
+        traffic: Callable[[], Awaitable[Sequence[TrafficCount]]],
     ) -> None:
         self._env = env
         self._tasks = tasks
@@ -67,7 +67,7 @@ class Meter:
         self,
         at_s: float,
         running: list[tuple[str, str, str, str, int]],
-        traffic: Iterable[TrafficCount],
+        traffic: Sequence[TrafficCount],
     ) -> tuple[Sample, ...]:
         tasks = {}
         for id_, service, slot, engine, pid in running:
@@ -89,9 +89,32 @@ class Meter:
             shutil.disk_usage(self._directory).used,
             tasks,
             {(count.subject, count.service, count.name): count.values for count in traffic},
+            frozenset(
+                (count.subject, count.service, count.name) for count in traffic if count.is_new
+            ),
         )
         previous, self._previous = self._previous, current
         return () if previous is None else tuple(compute_samples(previous, current))
+
+
+class CpuMeter:
+    """Reads the CPU time of tasks on demand. Its thread starts on first use.
+
+    `usages` has, for each engine, a function that reads a task's usage given its main PID.
+    """
+
+    def __init__(self, env: Env, usages: Mapping[str, Callable[[int], TaskUsage | None]]) -> None:
+        self._usages = usages
+        self._work = BackgroundWork(env, "metrics", 1)
+
+    async def read(self, machines: Sequence[TaskMachine]) -> list[int | None]:
+        """Return each task's cumulative CPU time in nanoseconds, or None if it is unknown."""
+        tasks = [(machine.assignment.spec.task.engine, machine.status.pid) for machine in machines]
+        return await self._work.in_thread(lambda: [self._read(*task) for task in tasks])
+
+    def _read(self, engine: str, pid: int | None) -> int | None:
+        usage = self._usages[engine](pid) if pid and engine in self._usages else None
+        return None if usage is None else usage.cpu_ns
 
 
 def _read_text(path: str) -> str:

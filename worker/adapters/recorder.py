@@ -14,11 +14,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import (
     REPORT_SAMPLES_LIMIT,
+    REQUEST_SUBJECTS,
     STEP_S,
     HistoryReport,
     HistoryReportResponse,
     Sample,
     SampleBatch,
+    create_batch,
 )
 from skep.errors import CallError
 from skep.runtime.env import Env
@@ -62,9 +64,12 @@ class Recorder:
                 continue
             at_s = self._env.wall() // SECOND_NS // STEP_S * STEP_S
             if samples:
-                self._batches.append(SampleBatch(at_s=at_s, samples=samples[:READINGS_LIMIT]))
+                self._batches.append(create_batch(at_s, samples[:READINGS_LIMIT]))
+            # Request metrics are not held back, because users watch them during a release.
+            has_routes = any(sample.subject in REQUEST_SUBJECTS for sample in samples)
+            is_due = has_routes or len(self._batches) >= MIN_BATCHES_PER_REPORT
             # Sampling continues while a report waits for unresponsive managers.
-            if len(self._batches) >= MIN_BATCHES_PER_REPORT and (report is None or report.done()):
+            if is_due and (report is None or report.done()):
                 report = self._env.spawn("history/report", self._report())
 
     async def _report(self) -> None:
@@ -84,5 +89,5 @@ class Recorder:
 def select_batch(moments: Iterable[SampleBatch]) -> tuple[SampleBatch, ...]:
     """Return as many of the oldest sample batches as fit in one report."""
     first = tuple(itertools.islice(moments, MAX_BATCHES_PER_REPORT))
-    totals = itertools.accumulate(len(moment.samples) for moment in first)
+    totals = itertools.accumulate(len(moment.samples) + len(moment.details) for moment in first)
     return first[: sum(total <= REPORT_SAMPLES_LIMIT for total in totals)]

@@ -58,7 +58,7 @@ from skep.worker.requests.exec import (
     WorkOnTask,
     WorkOnVolume,
 )
-from skep.worker.requests.leader_requests import ProbePaths
+from skep.worker.requests.leader_requests import ProbePaths, ReadMetrics
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
 
@@ -122,6 +122,8 @@ class AgentRuntime:
     """Inspects tasks and copies their files."""
     images: ReceiveImages | None = None
     """Receives pushed images."""
+    read_metrics: ReadMetrics | None = None
+    """Reads the counters that the leader polls."""
     on_task_change: Callable[[], None] = lambda: None
     """Called on every task state change."""
     backups: StartBackupJob | None = None

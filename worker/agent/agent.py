@@ -92,7 +92,13 @@ class Agent:
             config.node_id,
             inbox.put,
             LeaderRequests(
-                env, self.logs, execs, runtime.resolver, runtime.on_directive, runtime.probe_paths
+                env,
+                self.logs,
+                execs,
+                runtime.resolver,
+                runtime.on_directive,
+                runtime.probe_paths,
+                runtime.read_metrics,
             ),
             contact,
             partial(manager_addresses.save, env.disk, config.cluster_id),

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from skep.domain.messages.execution import TaskUsage
-from skep.domain.messages.history import Sample, Subject
+from skep.domain.messages.history import REQUEST_SUBJECTS, Sample, Subject
 from skep.worker.core.machine import MachineCounts
 
 
@@ -33,6 +33,8 @@ class NodeCounts(NamedTuple):
     """Cumulative usage by task ID."""
     traffic: Mapping[tuple[Subject, str, str], tuple[float, ...]]
     """Counters of ports and hosts, keyed by subject, service and name."""
+    new_traffic: frozenset[tuple[Subject, str, str]] = frozenset()
+    """The keys of the counters that were zero at the previous snapshot."""
 
 
 def compute_samples(previous: NodeCounts, current: NodeCounts) -> Iterable[Sample]:
@@ -58,13 +60,17 @@ def compute_samples(previous: NodeCounts, current: NodeCounts) -> Iterable[Sampl
     for (service, slot), sums in slots.items():
         yield Sample(subject=Subject.TASK, service=service, name=slot, values=sums)
     for key, counts in current.traffic.items():
+        subject, service, name = key
+        is_new = key in current.new_traffic
+        previous_counts = (0.0,) * len(counts) if is_new else previous.traffic.get(key)
+        if previous_counts is None:
+            continue
         # The process that holds the counters may have restarted.
-        previous_counts = previous.traffic.get(key, counts)
         per_s = tuple(
             max(0.0, b - a) / span_s for a, b in zip(previous_counts, counts, strict=True)
         )
-        if any(per_s):
-            subject, service, name = key
+        # A zero distinguishes a host without requests from a router that does not report.
+        if any(per_s) or subject in REQUEST_SUBJECTS:
             yield Sample(subject=subject, service=service, name=name, values=per_s)
 
 

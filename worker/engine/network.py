@@ -28,6 +28,10 @@ from skep.domain.messages.attach import (
     TrafficRequest,
     TrafficResponse,
 )
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    RouterCounters,
+)
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import referenced_vips
 from skep.domain.own_names import needs_own_names, serves_dns
@@ -207,7 +211,20 @@ class TaskNetwork:
         except CallError as error:
             log.debug("traffic counted=no why=%r", error.message)
             return ()
-        return codec.decode(TrafficResponse, data).counts
+        response = codec.decode(TrafficResponse, data)
+        return response.counts + response.details
+
+    async def router_counters(self, service_ids: tuple[ServiceId, ...]) -> RouterCounters | None:
+        """Return the ingress router's counters, or None if netproxy does not provide them."""
+        if not self._address:
+            return None
+        request = codec.encode(MetricsRequest(service_ids=service_ids))
+        try:
+            data = await self._call("CountRequests", request, CALL_DEADLINE_S)
+        except CallError as error:
+            log.debug("requests counted=no why=%r", error.message)
+            return None
+        return codec.decode(RouterCounters, data)
 
     def take_over(self, live: Iterable[TaskId], engine: str = PROCESS) -> None:
         """Report an engine's live tasks after the agent starts.

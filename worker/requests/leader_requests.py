@@ -5,6 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    MetricsResponse,
+)
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
     ImageRequest,
@@ -26,6 +30,7 @@ Respond = Callable[[WorkerMessage], None]
 
 ProbePaths = Callable[[PathRequest], Awaitable[PathResponse]]
 """Inspects host paths and volumes, within a deadline."""
+ReadMetrics = Callable[[MetricsRequest], Awaitable[MetricsResponse]]
 
 
 class LeaderRequests:
@@ -39,7 +44,10 @@ class LeaderRequests:
         resolver: ImageResolver | None,
         on_directive: Callable[[NodeDirective], None],
         probe_paths: ProbePaths | None = None,
+        read_metrics: ReadMetrics | None = None,
     ) -> None:
+        self._read_metrics = read_metrics
+        self._polls = RunningRequests(env, "metrics")
         self._probe_paths = probe_paths
         self._probes = RunningRequests(env, "paths")
         self.logs = logs
@@ -63,6 +71,8 @@ class LeaderRequests:
             self._images.start(request.request_id, lambda: self._resolve(request, respond))
         elif (probe := message.paths) is not None:
             self._probes.start(probe.request_id, lambda: self._probe(probe, respond))
+        elif (poll := message.metrics) is not None:
+            self._polls.start(poll.request_id, lambda: self._poll(poll, respond))
         elif message.directive is not None:
             self._on_directive(message.directive)
         else:
@@ -78,6 +88,12 @@ class LeaderRequests:
         else:
             respond(WorkerMessage(paths=await self._probe_paths(request)))
 
+    async def _poll(self, request: MetricsRequest, respond: Respond) -> None:
+        if self._read_metrics is None:
+            respond(WorkerMessage(metrics=MetricsResponse(request_id=request.request_id)))
+        else:
+            respond(WorkerMessage(metrics=await self._read_metrics(request)))
+
     def end_session(self) -> None:
         """Cancel all session-scoped requests.
 
@@ -86,6 +102,7 @@ class LeaderRequests:
         self.logs.running.cancel_all()
         self._images.cancel_all()
         self._probes.cancel_all()
+        self._polls.cancel_all()
 
     def cancel_all(self) -> None:
         """Cancel all requests."""

@@ -71,6 +71,8 @@ _NAME_EXPRESSIONS = {
     HistoryOf.NODES: "node",
     HistoryOf.PORTS: "service || ':' || name",
     HistoryOf.HOSTS: "name",
+    HistoryOf.PROTOCOLS: "name",
+    HistoryOf.REVISIONS: "service || ' revision ' || name",
 }
 
 
@@ -280,7 +282,7 @@ class Database:
             placeholders = ", ".join("?" * len(names))
             where += f" AND ({_NAME_EXPRESSIONS[scope]} IN ({placeholders})"
             values += names
-            if scope in (HistoryOf.PORTS, HistoryOf.HOSTS):
+            if SUBJECTS[scope] not in (Subject.TASK, Subject.NODE):
                 where += f" OR service IN ({placeholders})"
                 values += names
             where += ")"

@@ -12,8 +12,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from skep.domain.base import replace
-from skep.domain.messages.history import MEASURES, STEP_S, Sample, SampleBatch, Subject
+from skep.domain.messages.history import (
+    MEASURES,
+    STEP_S,
+    Sample,
+    SampleBatch,
+    Subject,
+    create_batch,
+)
 
 MINUTE_S = 60
 POINTS = MINUTE_S // STEP_S
@@ -26,6 +32,8 @@ SERIES_LIMITS: Mapping[Subject, int] = {
     Subject.NODE: 1,
     Subject.PORT: 2000,
     Subject.HOST: 1000,
+    Subject.PROTOCOL: 2000,
+    Subject.REVISION: 1000,
 }
 SERIES_PERIOD_S = 3600
 # Maximum number of unwritten minutes per node. A series has up to three.
@@ -80,8 +88,12 @@ class MinuteBuffer:
         """
         accepted = []
         for batch in batches:
-            samples = [sample for sample in batch.samples if self._add(node, batch.at_s, sample)]
-            accepted.append(replace(batch, samples=tuple(samples)))
+            samples = [
+                sample
+                for sample in batch.samples + batch.details
+                if self._add(node, batch.at_s, sample)
+            ]
+            accepted.append(create_batch(batch.at_s, samples))
         return tuple(accepted)
 
     def _add(self, node: str, at_s: int, sample: Sample) -> bool:

@@ -19,6 +19,8 @@ SUBJECTS: Mapping[HistoryOf, Subject] = {
     HistoryOf.NODES: Subject.NODE,
     HistoryOf.PORTS: Subject.PORT,
     HistoryOf.HOSTS: Subject.HOST,
+    HistoryOf.PROTOCOLS: Subject.PROTOCOL,
+    HistoryOf.REVISIONS: Subject.REVISION,
 }
 
 Table = dict[str, list[list[float]]]
@@ -36,6 +38,8 @@ def series_name(scope: HistoryOf, series: SeriesKey) -> str:
             return series.node
         case HistoryOf.PORTS:
             return f"{series.service}:{series.name}"
+        case HistoryOf.REVISIONS:
+            return f"{series.service} revision {series.name}"
     return series.name
 
 

@@ -18,14 +18,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from skep.domain.ingress import PING_PORT
-from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET, TrafficCount
+from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET
 from skep.domain.messages.endpoints import RouterFiles
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
+from skep.netproxy.router.adapters.counters import RequestCounters
 from skep.netproxy.router.adapters.default_certificate import self_signed
 from skep.netproxy.router.core import headertimeout
-from skep.netproxy.router.core.requests import parse_request_counts
 from skep.netproxy.router.core.services import (
     API_VERSION,
     LOOPBACK,
@@ -52,7 +52,6 @@ OK = 200
 START_TIMEOUT_S, START_POLL_S = 60.0, 0.05
 # While services keep changing, a starting router may be several listings behind.
 RECENT_LISTINGS = 8
-METRICS_PATH, METRICS_TIMEOUT_S = "/metrics", 2.0
 # Delay before removing certificates. A router that exits is replaced within seconds.
 REMOVAL_DELAY_S = 60.0
 
@@ -89,8 +88,7 @@ class RouterServer:
         self._entry_ports: tuple[int, ...] = ()
         self._default: tuple[str, str] | None = None
         self._removal: asyncio.TimerHandle | None = None
-        self.request_counts: tuple[TrafficCount, ...] = ()
-        """The latest result of `requests`."""
+        self.counters = RequestCounters(self._hosts, self._has_router, lambda: self._snapshot)
 
     async def start(self) -> None:
         """Write the router's files and start listening. Raises OSError on failure."""
@@ -162,18 +160,6 @@ class RouterServer:
             if await _status((host, PING_PORT), path) == OK:
                 return True
         return False
-
-    async def requests(self) -> tuple[TrafficCount, ...]:
-        """Return the router's request counts, or an empty tuple if they are unavailable."""
-        if not self._has_router():
-            return ()
-        for host in self._hosts:
-            if text := await _body((host, PING_PORT), METRICS_PATH):
-                self.request_counts = tuple(
-                    parse_request_counts(text, self._snapshot.services.values())
-                )
-                return self.request_counts
-        return ()
 
     def set_files(self, files: RouterFiles) -> None:
         """Update the router's certificates and the ACME challenge responses.
@@ -359,22 +345,6 @@ async def _status(address: tuple[str, int], path: str, tls: ssl.SSLContext | Non
             writer.close()
     except (OSError, LookupError, ValueError):
         return 0
-
-
-async def _body(address: tuple[str, int], path: str) -> str:
-    """Send a GET request and return the response body, or "" on failure."""
-    try:
-        async with asyncio.timeout(METRICS_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(*address)
-            try:
-                # Use HTTP/1.0 so that the response is not chunked.
-                writer.write(f"GET {path} HTTP/1.0\r\nHost: skep\r\n\r\n".encode())
-                head, _, body = (await reader.read(-1)).partition(b"\r\n\r\n")
-                return body.decode() if head.split()[1:2] == [b"200"] else ""
-            finally:
-                writer.close()
-    except (OSError, ValueError):
-        return ""
 
 
 def _insecure_tls_context() -> ssl.SSLContext:

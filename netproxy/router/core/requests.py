@@ -1,58 +1,141 @@
-"""Extracts per-service request counts from the ingress router's Prometheus metrics."""
+"""Accumulates the ingress router's request counts by hostname, protocol and revision.
+
+Unlike the router's counters, these totals do not decrease when it restarts or its routes change.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple, TypeVar
 
+from skep.domain.base import ServiceId
 from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.endpoints import ServiceEndpoints
-from skep.domain.messages.history import LATENCY_BOUNDS_S, Subject
+from skep.domain.messages.history import MEASURES, Subject
+from skep.domain.messages.livemetrics import BucketCounts, RouterCounters, ServiceCounters
+from skep.netproxy.router.core.scrape import Scrape, list_increases
 
-_LINE = re.compile(
-    r"^traefik_router_(requests_total|request_duration_seconds_bucket)\{(.*)\} (\S+)$", re.MULTILINE
-)
-_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+K = TypeVar("K")
+
 _RULE = re.compile(r"traefik\.http\.routers\.([^.]+)\.rule", re.IGNORECASE)
 _HOST = re.compile(r"Host(?:Regexp)?\(\s*[`'\"]([^`'\"]+)[`'\"]", re.IGNORECASE)
-_INFINITE = "+Inf"
+_ZEROS = (0,) * len(MEASURES[Subject.HOST])
+# A process's start time is derived from the boot time, which can appear to move by a second.
+_START_TOLERANCE_S = 1.5
 
 
-def parse_request_counts(text: str, services: Iterable[ServiceEndpoints]) -> Iterator[TrafficCount]:
-    """Yield request counts by service and hostname, with values in `MEASURES` order."""
-    counts: dict[str, list[float]] = {}
-    for name, pairs, value in _LINE.findall(text):
-        labels = dict(_LABEL.findall(pairs))
-        row = counts.setdefault(
-            labels.get("router", "").partition("@")[0], [0.0] * (3 + len(LATENCY_BOUNDS_S))
+class Bucket(NamedTuple):
+    """One of the equal parts of a service's split traffic, and the task revision that serves it."""
+
+    service_id: ServiceId
+    revision: int
+    number: int
+
+
+class _Route(NamedTuple):
+    service_id: ServiceId
+    service_name: str
+    host: str
+
+
+class RequestTotals:
+    """The requests that the node's router has completed since `started_at_s`, in Unix time."""
+
+    def __init__(self, started_at_s: float) -> None:
+        self.buckets: Mapping[str, Bucket] = {}
+        """The buckets, by Traefik service name. Add a scrape before changing them."""
+        self._started_at_s = started_at_s
+        self._restarts = 0
+        self._scrape: Scrape | None = None
+        self._routes: frozenset[_Route] = frozenset()
+        self._names: dict[ServiceId, str] = {}
+        self._by_service: Counter[ServiceId] = Counter()
+        self._by_protocol: dict[tuple[_Route, str], tuple[int, ...]] = {}
+        self._by_bucket: dict[Bucket, tuple[int, ...]] = {}
+        self._reported: frozenset[tuple[Subject, str, str]] = frozenset()
+
+    def add(self, scrape: Scrape, services: Iterable[ServiceEndpoints]) -> None:
+        """Add the requests since the previous scrape, and forget the routes that were removed."""
+        routes = _routes_by_router(services)
+        self._routes = frozenset(routes.values())
+        self._names = {route.service_id: route.service_name for route in self._routes}
+        self._by_service = Counter({id_: self._by_service[id_] for id_ in self._names})
+        self._by_protocol = {
+            key: values for key, values in self._by_protocol.items() if key[0] in self._routes
+        }
+        previous, self._scrape = self._scrape, scrape
+        if previous is None and scrape.started_at_s < self._started_at_s:
+            return  # The previous netproxy has counted these requests.
+        if previous and abs(previous.started_at_s - scrape.started_at_s) > _START_TOLERANCE_S:
+            previous = None
+            self._restarts += 1
+        for router, service, protocol, values in list_increases(previous, scrape):
+            if (route := routes.get(router)) is not None:
+                self._by_service[route.service_id] += values[0]
+                _add(self._by_protocol, (route, protocol), values)
+            elif not router and service in self.buckets:
+                _add(self._by_bucket, self.buckets[service], values)
+
+    def report_history(self) -> list[TrafficCount]:
+        """Return the totals for the time-series store, with zeros for routes without requests.
+
+        A revision that no longer has buckets is reported one last time.
+        """
+        sums = {(Subject.HOST, route.service_name, route.host): _ZEROS for route in self._routes}
+        for ((_, name, host), protocol), values in self._by_protocol.items():
+            _add(sums, (Subject.HOST, name, host), values)
+            _add(sums, (Subject.PROTOCOL, name, f"{host} {protocol}"), values)
+        for bucket in {*self.buckets.values(), *self._by_bucket}:
+            if bucket.service_id in self._names:
+                key = (Subject.REVISION, self._names[bucket.service_id], str(bucket.revision))
+                _add(sums, key, self._by_bucket.get(bucket, _ZEROS))
+        serving = {(bucket.service_id, bucket.revision) for bucket in self.buckets.values()}
+        self._by_bucket = {
+            bucket: values
+            for bucket, values in self._by_bucket.items()
+            if (bucket.service_id, bucket.revision) in serving
+        }
+        reported, self._reported = self._reported, frozenset(sums)
+        return [
+            TrafficCount(
+                subject=subject,
+                service=service,
+                name=name,
+                values=tuple(map(float, values)),
+                is_new=(subject, service, name) not in reported,
+            )
+            for (subject, service, name), values in sums.items()
+        ]
+
+    def report_live(self, service_ids: Iterable[ServiceId]) -> RouterCounters:
+        """Return the totals for the leader, omitting services that have no route."""
+        buckets = {id_: list[BucketCounts]() for id_ in service_ids if id_ in self._names}
+        for bucket in sorted({*self.buckets.values(), *self._by_bucket}):
+            if bucket.service_id in buckets:
+                requests, errors, *latencies = self._by_bucket.get(bucket, _ZEROS)
+                counts = BucketCounts(
+                    revision=bucket.revision,
+                    bucket=bucket.number,
+                    requests=requests,
+                    errors=errors,
+                    latencies=tuple(latencies),
+                )
+                buckets[bucket.service_id].append(counts)
+        services = (
+            ServiceCounters(service_id=id_, requests=self._by_service[id_], buckets=tuple(counts))
+            for id_, counts in buckets.items()
         )
-        if name == "requests_total":
-            row[0] += float(value)
-            row[1] += float(value) if labels.get("code", "").startswith("5") else 0.0
-        elif (index := _BUCKET_INDEXES.get(labels.get("le", ""))) is not None:
-            row[2 + index] += float(value)
-    sums: dict[tuple[str, str], list[float]] = {}
-    for router, (service, host) in hosts(services).items():
-        if router in counts:
-            total = sums.setdefault((service, host), [0.0] * len(counts[router]))
-            total[:] = map(sum, zip(total, _to_per_bucket(counts[router]), strict=True))
-    for (service, host), values in sums.items():
-        yield TrafficCount(subject=Subject.HOST, service=service, name=host, values=tuple(values))
+        epoch = f"{self._started_at_s}/{self._restarts}"
+        return RouterCounters(epoch=epoch, services=tuple(services))
 
 
-_BUCKET_INDEXES = {
-    each: place
-    for place, each in enumerate((*(f"{bound:g}" for bound in LATENCY_BOUNDS_S), _INFINITE))
-}
+def _add(totals: dict[K, tuple[int, ...]], key: K, values: tuple[int, ...]) -> None:
+    totals[key] = tuple(a + b for a, b in zip(totals.get(key, _ZEROS), values, strict=True))
 
 
-def _to_per_bucket(counts: list[float]) -> list[float]:
-    """Convert cumulative Prometheus buckets to per-bucket counts."""
-    buckets = counts[2:]
-    return [*counts[:2], *(b - a for a, b in zip([0.0, *buckets], buckets, strict=False))]
-
-
-def hosts(services: Iterable[ServiceEndpoints]) -> Mapping[str, tuple[str, str]]:
+def _routes_by_router(services: Iterable[ServiceEndpoints]) -> Mapping[str, _Route]:
     """Map each Traefik router to its service and the first hostname in its rule.
 
     The hostname is "*" if the rule matches all hosts.
@@ -64,5 +147,5 @@ def hosts(services: Iterable[ServiceEndpoints]) -> Mapping[str, tuple[str, str]]
                 host = _HOST.search(rule)
                 # The router's full name, as in `skep.domain.claims`.
                 name = f"{router[1]}-{service.service_id}"
-                by_router[name] = service.name, "*" if host is None else host[1]
+                by_router[name] = _Route(service.service_id, service.name, host[1] if host else "*")
     return by_router

@@ -167,12 +167,16 @@ class TrafficCount(Struct, frozen=True, kw_only=True):
     """Totals since the counting process started, in the order of `MEASURES` in
     `skep.domain.messages.history`.
     """
+    is_new: bool = False
+    """Whether all of the totals were counted since the previous response."""
 
 
 class TrafficResponse(Struct, frozen=True, kw_only=True):
     """All traffic counters of this node."""
 
     counts: tuple[TrafficCount, ...] = ()
+    details: tuple[TrafficCount, ...] = ()
+    """Counters by protocol and revision. Release 0.2.0 would reject them in `counts`."""
 
 
 class AttachDone(Struct, frozen=True, kw_only=True):

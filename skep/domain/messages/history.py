@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -26,18 +26,30 @@ class Subject(enum.Enum):
     NODE = "node"
     PORT = "port"
     HOST = "host"
+    PROTOCOL = "protocol"
+    REVISION = "revision"
 
+
+DETAILS = (Subject.PROTOCOL, Subject.REVISION)
+"""The subjects that break down a host's requests. Release 0.2.0 cannot decode them."""
+REQUEST_SUBJECTS = (Subject.HOST, *DETAILS)
+_REQUEST_MEASURES = (
+    "requests",
+    "errors",
+    *(f"le{bound:g}" for bound in LATENCY_BOUNDS_S),
+    "slower",
+)
 
 MEASURES: Mapping[Subject, tuple[str, ...]] = {
     Subject.TASK: ("cpu", "memory", "received", "sent", "read", "written", "throttled"),
     Subject.NODE: ("cpu", "memory", "received", "sent", "read", "written", "disk"),
     Subject.PORT: ("connections", "refused", "bytes"),
-    Subject.HOST: ("requests", "errors", *(f"le{each:g}" for each in LATENCY_BOUNDS_S), "slower"),
+    **dict.fromkeys(REQUEST_SUBJECTS, _REQUEST_MEASURES),
 }
 """The values in a sample, by subject. "cpu" is the number of CPUs in use, and "throttled" is the
 fraction of time for which a task was throttled. "memory" and "disk" (the disk with task data) are
 bytes in use. All other values are per-second rates of bytes, connections, requests, and responses
-by latency bucket.
+by latency bucket. Only plain HTTP requests have a latency.
 """
 
 
@@ -51,7 +63,7 @@ class Sample(Struct, frozen=True, kw_only=True):
     values: tuple[float, ...]
     service: str = ""
     name: str = ""
-    """A task's slot, a port or a host."""
+    """A task's slot, a port, a host, a host and protocol, or a revision number."""
 
 
 @wire_name("Moment")
@@ -60,6 +72,17 @@ class SampleBatch(Struct, frozen=True, kw_only=True):
 
     at_s: int
     samples: tuple[Sample, ...] = msgspec.field(default=(), name="readings")
+    details: tuple[Sample, ...] = ()
+    """Samples by protocol and revision. Release 0.2.0 would reject them in `readings`."""
+
+
+def create_batch(at_s: int, samples: Sequence[Sample]) -> SampleBatch:
+    """Return a batch that has each sample in the field for its subject."""
+    return SampleBatch(
+        at_s=at_s,
+        samples=tuple(sample for sample in samples if sample.subject not in DETAILS),
+        details=tuple(sample for sample in samples if sample.subject in DETAILS),
+    )
 
 
 class HistoryReport(Struct, frozen=True, kw_only=True):
@@ -123,15 +146,19 @@ class HistoryOf(enum.Enum):
     NODES = "nodes"
     PORTS = "ports"
     HOSTS = "hosts"
+    PROTOCOLS = "protocols"
+    """A host's requests of one protocol, named as in "shop.example.org websocket"."""
+    REVISIONS = "revisions"
+    """A revision's requests while traffic is split, named as in "shop_web revision 7"."""
 
 
 class GetHistoryRequest(Struct, frozen=True, kw_only=True):
-    """Requests the time series of stacks, services, tasks, nodes, ports or hosts."""
+    """Requests the time series of one type of object."""
 
     of: HistoryOf
     names: tuple[str, ...] = ()
-    """Objects to include, such as the task "shop_web.1". Ports and hosts can also be selected by
-    service name. Defaults to all.
+    """Objects to include, such as the task "shop_web.1". Ports, hosts, protocols and revisions can
+    also be selected by service name. Defaults to all.
     """
     since_s: int = 3600
     """Start of the range, in seconds before now."""
@@ -149,9 +176,9 @@ class Series(Struct, frozen=True, kw_only=True):
 
     name: str
     measure: str
-    """See `MEASURES`. Hosts have "p50" and "p99", in seconds, instead of latency buckets."""
+    """See `MEASURES`. Requests have "p50" and "p99", in seconds, instead of latency buckets."""
     points: tuple[float, ...]
-    """Points without samples are NaN."""
+    """Points without samples are NaN. A router that had no requests reports a rate of 0."""
 
 
 @wire_name("Mark")

@@ -21,6 +21,10 @@ from skep.domain.base import (
     wire_name,
 )
 from skep.domain.messages.execution import ExecStreamRequest
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    MetricsResponse,
+)
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
@@ -136,6 +140,7 @@ class WorkerMessage(Struct, frozen=True, kw_only=True):
     image: ImageResponse | None = None
     volume: VolumeDeleted | None = None
     paths: PathResponse | None = None
+    metrics: MetricsResponse | None = None
 
 
 class RegisterResponse(Struct, frozen=True, kw_only=True):
@@ -328,6 +333,7 @@ class LeaderMessage(Struct, frozen=True, kw_only=True):
     managers: ManagerAddresses | None = None
     directive: NodeDirective | None = None
     paths: PathRequest | None = None
+    metrics: MetricsRequest | None = None
 
 
 class LogsHeader(Struct, frozen=True, kw_only=True):

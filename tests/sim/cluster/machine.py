@@ -6,10 +6,13 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from random import Random
 
-from skep.domain.base import ClusterId, NodeId, Pairs
+from skep.domain.base import ClusterId, NodeId, Pairs, ServiceId
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
+from skep.domain.messages.livemetrics import (
+    RouterCounters,
+)
 from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import (
@@ -33,10 +36,12 @@ from skep.runtime.supervisor import Child, Supervisor
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.agent.actor import AgentConfig, AgentRuntime, AgentView
 from skep.worker.agent.agent import Agent
+from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import ImageResolver
 from skep.worker.requests.exec import WorkOnVolume
+from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
@@ -89,6 +94,7 @@ class Worker:
         resolver: Resolves image digests in registries.
         equip: Called with each new agent and its description, before the agent starts.
         on_deletion: Called with each volume that is deleted from disk.
+        read_cpu_ns, read_router: Return the cumulative counters that the leader polls.
         overlay: If set, the netproxy probes its data paths on this overlay.
         quiet_since: Time since which no fault has kept the netproxy from being up to date.
         reachable_since: Time since which managers have been able to reach the agent.
@@ -117,6 +123,8 @@ class Worker:
         self.equip: Callable[[Env, Agent, NodeDescription], None] = lambda *_: None
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
         self.work_on_volume: WorkOnVolume | None = None
+        self.read_cpu_ns: Callable[[TaskMachine], int | None] = lambda _: None
+        self.read_router: Callable[[tuple[ServiceId, ...]], RouterCounters | None] = lambda _: None
         self.overlay: Overlay | None = None
         self.requests = Requests(world)
         self.connections = OpenConnections(world)
@@ -211,6 +219,7 @@ class Worker:
                 network,
                 on_directive=on_directive,
                 volumes=self.work_on_volume,
+                read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
             first_of(died),
             on_step=lambda core: core.check_invariants(),
@@ -225,6 +234,12 @@ class Worker:
             await agent.stop()
             await asyncio.Event().wait()
         raise error
+
+    async def _cpu(self, machines: Sequence[TaskMachine]) -> list[int | None]:
+        return [self.read_cpu_ns(machine) for machine in machines]
+
+    async def _router(self, service_ids: tuple[ServiceId, ...]) -> RouterCounters | None:
+        return self.read_router(service_ids) if self.proxy.is_up else None
 
     async def _proxy(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()

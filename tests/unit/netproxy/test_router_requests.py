@@ -1,58 +1,111 @@
-"""Tests for the ingress router's metrics by host name."""
+"""Tests for the ingress router's metrics by hostname, protocol and revision."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+
+import pytest
 
 from skep.domain.base import ServiceId
 from skep.domain.messages.endpoints import ServiceEndpoints
-from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES, Subject
-from skep.netproxy.router.core.requests import parse_request_counts
+from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES
+from skep.netproxy.router.core.requests import Bucket, RequestTotals
+from skep.netproxy.router.core.scrape import parse_scrape
 
-ROUTERS = "traefik.http.routers."
+ROUTERS, HOST, ID = "traefik.http.routers.", "shop.example.org", ServiceId("s1")
+SHOP = ServiceEndpoints(
+    service_id=ID,
+    name="shop_web",
+    router_labels=(
+        (f"{ROUTERS}shop.rule", f"Host(`{HOST}`) && PathPrefix(`/`)"),
+        (f"{ROUTERS}shop-tls.rule", f"Host(`{HOST}`)"),
+        (f"{ROUTERS}idle.rule", "PathPrefix(`/`)"),
+    ),
+)
 
 
-def counter_line(router: str, code: int, count: int) -> str:
-    labels = f'code="{code}",method="GET",protocol="http",router="{router}@swarm",service="s@swarm"'
-    return f"traefik_router_requests_total{{{labels}}} {count}\n"
-
-
-def histogram_lines(router: str, times: Mapping[float, int]) -> str:
-    """Return cumulative histogram buckets for these request durations."""
-    lines = []
-    for bound in (*LATENCY_BOUNDS_S, float("inf")):
-        within = sum(count for time, count in times.items() if time <= bound)
-        name = "+Inf" if bound == float("inf") else f"{bound:g}"
-        labels = f'code="200",router="{router}@swarm",le="{name}"'
-        lines.append(f"traefik_router_request_duration_seconds_bucket{{{labels}}} {within}\n")
+def series(count: int, duration_s: float = 0.003, **labels: str) -> str:
+    """Return Traefik's lines for `count` equal requests. Without a router, they are attempts."""
+    defaults = {"code": "200", "protocol": "http", "router": "shop-s1@swarm", "service": "s@swarm"}
+    labels = defaults | labels
+    text = ",".join(f'{name}="{value}"' for name, value in labels.items() if value)
+    prefix = "traefik_router" if labels["router"] else "traefik_service"
+    lines = [f"{prefix}_requests_total{{{text}}} {count}\n"]
+    for bound in (*LATENCY_BOUNDS_S, math.inf):
+        name, within = f"{bound:g}".replace("inf", "+Inf"), count * (duration_s <= bound)
+        lines.append(f'{prefix}_request_duration_seconds_bucket{{{text},le="{name}"}} {within}\n')
     return "".join(lines)
 
 
-def test_requests_count_for_the_host_of_their_router() -> None:
-    shop = ServiceEndpoints(
-        service_id=ServiceId("s1"),
-        name="shop_web",
-        router_labels=(
-            (f"{ROUTERS}shop.rule", "Host(`shop.example.org`) && PathPrefix(`/`)"),
-            (f"{ROUTERS}shop-tls.rule", "Host(`shop.example.org`)"),
-            (f"{ROUTERS}idle.rule", "PathPrefix(`/`)"),
-            ("traefik.http.services.shop.loadbalancer.server.port", "80"),
-        ),
-    )
-    text = "# HELP traefik_router_requests_total How many HTTP requests are processed\n"
-    text += counter_line("shop-s1", 200, 7) + counter_line("shop-s1", 502, 2)
-    text += counter_line("shop-tls-s1", 200, 1)
-    text += counter_line("others", 200, 9) + histogram_lines(
-        "shop-s1", {0.003: 3, 0.007: 2, 60.0: 4}
-    )
-    [count] = parse_request_counts(text, [shop])
-    assert (count.subject, count.service) == (Subject.HOST, "shop_web")
-    assert count.name == "shop.example.org"
-    values = dict(zip(MEASURES[Subject.HOST], count.values, strict=True))
-    assert {name: value for name, value in values.items() if value} == {
-        "requests": 10,
-        "errors": 2,
-        "le0.005": 3,
-        "le0.01": 2,
-        "slower": 4,
+def add(totals: RequestTotals, *lines: str, started_at_s: int = 10) -> dict[str, dict[str, float]]:
+    """Add a scrape, and return the totals that are not zero, by series name and measure."""
+    totals.add(parse_scrape(f"process_start_time_seconds {started_at_s}\n{''.join(lines)}"), [SHOP])
+    return {
+        count.name: {
+            measure: value
+            for measure, value in zip(MEASURES[count.subject], count.values, strict=True)
+            if value
+        }
+        for count in totals.report_history()
     }
+
+
+def test_requests_count_for_the_host_of_their_router_and_streams_have_no_latency() -> None:
+    assert add(
+        RequestTotals(0),
+        series(7),
+        series(2, 60.0, code="499"),
+        series(1, 0.007, router="shop-tls-s1@swarm"),
+        series(1, 60.0, code="0", protocol="websocket"),
+        series(9, router="others@swarm"),
+    ) == {
+        HOST: {"requests": 11, "errors": 2, "le0.005": 7, "le0.01": 1, "slower": 2},
+        f"{HOST} http": {"requests": 10, "errors": 2, "le0.005": 7, "le0.01": 1, "slower": 2},
+        f"{HOST} websocket": {"requests": 1},
+        "*": {},
+    }
+
+
+@pytest.mark.parametrize(
+    ("protocol", "errors", "others"),
+    [
+        ("http", "499 500 504", "200 404 429"),
+        ("websocket", "502", "0 403"),
+        ("sse", "500", "200 499"),
+        ("grpc", "4 12 13 14 15", "0 2 3 5 16"),
+    ],
+)
+def test_errors_depend_on_the_protocol(protocol: str, errors: str, others: str) -> None:
+    for code in f"{errors} {others}".split():
+        values = add(RequestTotals(0), series(1, code=code, protocol=protocol))[HOST]
+        assert ("errors" in values) == (code in errors.split()), code
+
+
+def test_totals_survive_deleted_series_and_router_restarts() -> None:
+    totals = RequestTotals(0)
+    add(totals, series(100), series(5, service="split@file"))
+    epoch = totals.report_live([ID]).epoch
+    assert add(totals, series(8, service="split@file"))[HOST]["requests"] == 108
+    assert totals.report_live([ID]).epoch == epoch
+    assert add(totals, series(9, service="split@file"), started_at_s=50)[HOST]["requests"] == 117
+    assert totals.report_live([ID]).epoch != epoch
+
+
+def test_a_restarted_netproxy_does_not_count_requests_again() -> None:
+    totals = RequestTotals(20)
+    assert add(totals, series(100))[HOST] == {}
+    assert add(totals, series(103))[HOST]["requests"] == 3
+
+
+def test_attempts_count_for_the_revision_that_had_the_bucket() -> None:
+    totals = RequestTotals(0)
+    totals.buckets = {"s": Bucket(ID, 1, 4)}
+    add(totals, series(10), series(10, router=""))
+    totals.buckets = {"s": Bucket(ID, 2, 4)}
+    values = add(totals, series(13), series(13, router=""), series(2, router="", code="502"))
+    assert (values["1"]["requests"], values["2"]["requests"], values["2"]["errors"]) == (10, 5, 2)
+    [live] = totals.report_live([ID, ServiceId("unrouted")]).services
+    assert live.requests == 13
+    assert [(counts.revision, counts.bucket, counts.errors) for counts in live.buckets] == [
+        (2, 4, 2)
+    ]

@@ -1,0 +1,1 @@
+"""Live metrics logic, without I/O."""

@@ -1,0 +1,92 @@
+"""Parses the ingress router's Prometheus metrics, and decides which requests are errors."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from typing import NamedTuple
+
+from skep.domain.messages.history import LATENCY_BOUNDS_S
+
+HTTP, GRPC = "http", "grpc"
+# Traefik's status for a client that left before the response. A hanging task causes no 5xx.
+_CLIENT_CLOSED = "499"
+# The server errors of OpenTelemetry's semantic conventions for gRPC, except UNKNOWN (2). Traefik
+# reports that code for every call with its status in the trailers, which includes all successes.
+_GRPC_ERRORS = frozenset(("4", "12", "13", "14", "15"))
+
+_TOTAL = re.compile(r"^traefik_(?:router|service)_requests_total\{(.*)\} (\S+)$", re.MULTILINE)
+_HISTOGRAM = re.compile(
+    r'^traefik_(?:router|service)_request_duration_seconds_bucket\{(.*),le="([^"]+)"\} (\S+)$',
+    re.MULTILINE,
+)
+_STARTED = re.compile(r"^process_start_time_seconds (\S+)$", re.MULTILINE)
+_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+_COLUMNS = {
+    bound: column
+    for column, bound in enumerate((*(f"{bound:g}" for bound in LATENCY_BOUNDS_S), "+Inf"), 1)
+}
+_EMPTY = (0,) * (1 + len(_COLUMNS))
+
+
+class Scrape(NamedTuple):
+    """The router's counters at one time."""
+
+    started_at_s: float
+    """The Unix time at which the router's process started."""
+    series: dict[str, list[int]]
+    """The request count and then the cumulative histogram, keyed by the unparsed labels."""
+
+
+class Increase(NamedTuple):
+    """The new requests of one series. Names do not include the provider, such as "@swarm"."""
+
+    router: str
+    """Empty if the series counts the attempts at `service` rather than client requests."""
+    service: str
+    protocol: str
+    values: tuple[int, ...]
+    """Counts in the order of `MEASURES[Subject.HOST]`."""
+
+
+def parse_scrape(text: str) -> Scrape:
+    """Parse a response of the metrics endpoint. Raises ValueError if a value is not a number."""
+    series = {labels: [int(float(value)), *_EMPTY[1:]] for labels, value in _TOTAL.findall(text)}
+    for labels, bound, value in _HISTOGRAM.findall(text):
+        if bound in _COLUMNS:
+            series.setdefault(labels, list(_EMPTY))[_COLUMNS[bound]] = int(float(value))
+    started = _STARTED.search(text)
+    return Scrape(float(started[1]) if started else 0.0, series)
+
+
+def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
+    """Return the requests that were completed between two scrapes, or since the router started.
+
+    Each series is compared separately. Traefik deletes the series of removed services, so sums of
+    series can decrease.
+    """
+    increases = []
+    for key, counts in new.series.items():
+        before = _EMPTY if old is None else old.series.get(key, _EMPTY)
+        if counts == before:
+            continue
+        added = [b - a for a, b in zip(before, counts, strict=True)]
+        requests, *cumulative = added if min(added) >= 0 else counts
+        labels = dict(_LABEL.findall(key))
+        protocol = labels.get("protocol", HTTP)
+        errors = requests if is_error(protocol, labels.get("code", "")) else 0
+        # The duration of a stream is its lifetime, and any gRPC call may be a stream.
+        latencies = (
+            max(0, b - a) if protocol == HTTP else 0
+            for a, b in itertools.pairwise((0, *cumulative))
+        )
+        router, service = (labels.get(name, "").partition("@")[0] for name in ("router", "service"))
+        increases.append(Increase(router, service, protocol, (requests, errors, *latencies)))
+    return increases
+
+
+def is_error(protocol: str, code: str) -> bool:
+    """Return whether Traefik's `protocol` and `code` labels indicate a failure of the server."""
+    if len(code) == 3 and code.startswith("5"):
+        return True
+    return code in _GRPC_ERRORS if protocol == GRPC else (protocol, code) == (HTTP, _CLIENT_CLOSED)

@@ -1,0 +1,69 @@
+"""Counters that the leader polls from nodes to autoscale services and to judge canaries.
+
+All counters are cumulative, so a lost response loses no data.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import ServiceId, Struct, TaskId
+
+
+class MetricsRequest(Struct, frozen=True, kw_only=True):
+    """Requests a node's current counters."""
+
+    request_id: str = ""
+    task_ids: tuple[TaskId, ...] = ()
+    """The tasks for which to report CPU time."""
+    service_ids: tuple[ServiceId, ...] = ()
+    """The services for which to report the ingress router's counters."""
+
+
+class TaskCpu(Struct, frozen=True, kw_only=True):
+    """The CPU time that a task has used since it started."""
+
+    task_id: TaskId
+    cpu_ns: int = 0
+
+
+class BucketCounts(Struct, frozen=True, kw_only=True):
+    """The requests that one revision completed in one bucket of a traffic split.
+
+    Every attempt counts, including a refused connection that the router retried elsewhere.
+    """
+
+    revision: int
+    bucket: int
+    requests: int = 0
+    errors: int = 0
+    latencies: tuple[int, ...] = ()
+    """The number of plain HTTP requests for each of `LATENCY_BOUNDS_S`, and then of slower
+    requests. Each request counts once.
+    """
+
+
+class ServiceCounters(Struct, frozen=True, kw_only=True):
+    """The requests that one router has completed for one service."""
+
+    service_id: ServiceId
+    requests: int = 0
+    """Client requests of all protocols. Retries do not count."""
+    buckets: tuple[BucketCounts, ...] = ()
+    """Empty unless the service's traffic is split between two revisions."""
+
+
+class RouterCounters(Struct, frozen=True, kw_only=True):
+    """The counters of a node's ingress router. There is no data for services that are omitted."""
+
+    epoch: str = ""
+    """Changes when the router or netproxy restarts. Only counters of one epoch are comparable."""
+    services: tuple[ServiceCounters, ...] = ()
+
+
+class MetricsResponse(Struct, frozen=True, kw_only=True):
+    """A node's counters. Anything that the node could not read is omitted."""
+
+    request_id: str = ""
+    at_ns: int = 0
+    """The node's monotonic time."""
+    tasks: tuple[TaskCpu, ...] = ()
+    router: RouterCounters | None = None
