@@ -35,6 +35,7 @@ async def fetch_findings(
         metrics = ServiceMetrics(
             service=await history.get(HistoryOf.SERVICES, name, since_s=since_s, step_s=step_s),
             hosts=await history.get(HistoryOf.HOSTS, name, since_s=since_s, step_s=step_s),
+            recent_hosts=await history.get(HistoryOf.HOSTS, name, since_s=QUARTER_S, step_s=5),
             tasks=await history.get(HistoryOf.TASKS, *slots, since_s=60, step_s=5),
             nodes=await history.get(
                 HistoryOf.NODES, *{node.name for node in slots.values()}, since_s=60, step_s=5

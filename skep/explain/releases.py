@@ -102,7 +102,7 @@ def find_crash_regression(
 def find_error_regression(
     stack: str, service: Service, release: StackRevision, hosts: GetHistoryResponse
 ) -> Observation | None:
-    """Return a finding if a service's share of 5xx responses rose with a release.
+    """Return a finding if a service's share of failed requests rose with a release.
 
     `hosts` has the series of the service's hostnames.
     """
@@ -130,7 +130,7 @@ def find_error_regression(
     if ratio < max(MIN_ERROR_RATIO, REGRESSION_FACTOR * old_ratio):
         return None
     message = (
-        f"5xx responses of {service.name} rose from {old_ratio:.1%} to {ratio:.1%} "
+        f"failed requests of {service.name} rose from {old_ratio:.1%} to {ratio:.1%} "
         f"({errors:.0f} of {requests:.0f} requests) with {_describe(release)}"
     )
     return _finding(stack, service, release, message)

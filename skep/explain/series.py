@@ -40,6 +40,11 @@ def group_by_name(curves: Iterable[Series]) -> dict[str, dict[str, Sequence[floa
     return grouped
 
 
+def has_other_protocols(protocols: Iterable[Series]) -> bool:
+    """Return whether series by protocol add anything to the totals of their hostnames."""
+    return any(not series.name.endswith(" http") for series in protocols)
+
+
 def current_value(points: Sequence[float]) -> float | None:
     """Return the average of the latest points, or None if they have no data."""
     values = [point for point in points[-RECENT_POINTS:] if not math.isnan(point)]
@@ -49,7 +54,7 @@ def current_value(points: Sequence[float]) -> float | None:
 def format_value(measure: str, value: float | None) -> str:
     """Format a metric value with its unit."""
     if value is None or math.isnan(value):
-        return "-"
+        return "no data" if measure == "requests" else "-"
     match measure:
         case "memory" | "disk":
             return data_size(int(value)) if value < 2**30 else f"{value / 2**30:.1f} GiB"

@@ -16,6 +16,7 @@ from skep.domain.rows.users import Permissions
 from skep.explain import diagnosis, releases
 from skep.explain import diff as differ
 from skep.explain.jobs import diagnose
+from skep.explain.series import has_other_protocols
 from skep.explain.services import Finding
 from skep.explain.stack_diagnosis import StackDiagnosis
 from skep.ui import backfill, operations, output, stacks
@@ -317,7 +318,8 @@ async def history(cluster: Cluster, params: Params) -> dict[str, object]:
     response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
     measures = str(params.get("measures", "")).split(",")
     series_by_name: dict[str, dict[str, tuple[float, ...]]] = {}
-    for series in response.series:
+    is_redundant = kind is HistoryOf.PROTOCOLS and not has_other_protocols(response.series)
+    for series in () if is_redundant else response.series:
         if measures == [""] or series.measure in measures:
             series_by_name.setdefault(series.name, {})[series.measure] = series.points
     # NaN points are encoded as null in JSON.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from skep.cli.parser.service import ServiceStatsOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.client.errors import InvalidArgument
 from skep.domain.messages.history import GetHistoryResponse, HistoryOf
 from skep.explain import series as curves
 from skep.explain.text import printable
@@ -113,13 +115,21 @@ def _fields() -> Fields[_Row]:
 async def _detail(
     cluster: Cluster, name: str, since_s: int, step_s: int, *, allow_stale: bool
 ) -> None:
+    async def get(kind: HistoryOf) -> GetHistoryResponse:
+        return await cluster.history.get(
+            kind, name, since_s=since_s, step_s=step_s, allow_stale=allow_stale
+        )
+
     async def read() -> list[GetHistoryResponse]:
-        return [
-            await cluster.history.get(
-                kind, name, since_s=since_s, step_s=step_s, allow_stale=allow_stale
-            )
-            for kind in (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
-        ]
+        kinds = (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
+        responses = [await get(kind) for kind in kinds]
+        # Managers of release 0.2.0 reject these queries.
+        with contextlib.suppress(InvalidArgument):
+            protocols = await get(HistoryOf.PROTOCOLS)
+            if curves.has_other_protocols(protocols.series):
+                responses.append(protocols)
+            responses.append(await get(HistoryOf.REVISIONS))
+        return responses
 
     usage, *traffic = await read()
     if not usage.series and step_s > FINEST_S:
@@ -148,7 +158,7 @@ async def _detail(
             value = curves.format_value(measure, curves.current_value(points))
             samples = [values for values in points if values == values]
             peak = curves.format_value(measure, max(samples, default=None))
-            if any(samples) or measure in ("cpu", "memory"):
+            if any(samples) or measure in ("cpu", "memory", "requests"):
                 line = curves.sparkline(points, WIDTH)
                 print(f"  {curves.NAMES[measure]:<12} {value:>12}  {line}  max {peak}")
     for mark in usage.annotations:

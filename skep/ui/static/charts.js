@@ -33,7 +33,7 @@ const MEASURES = {
   disk: ["Disk", size],
 };
 // These metrics are shown even if they are always zero.
-const ALWAYS_SHOWN = ["cpu", "memory"];
+const ALWAYS_SHOWN = ["cpu", "memory", "requests"];
 
 /** Returns the median of the latest points, or null if they are all missing. */
 function currentValue(points) {
@@ -128,7 +128,7 @@ function createChart(measure, label) {
     show(points, first, step, marks) {
       const now = currentValue(points);
       const top = Math.max(...points.map((point) => point ?? 0));
-      setText(value, now === null ? "–" : format(now));
+      setText(value, now !== null ? format(now) : measure === "requests" ? "no data" : "–");
       setText(maximum, `max ${format(top)}`);
       drawn = [points, marks.map((mark) => [(mark.at_s - first) / step, mark.what])];
     },

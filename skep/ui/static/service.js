@@ -28,7 +28,7 @@ export function service(main, live, ref) {
   const attributes = el("dl", { class: "facts" });
   const settings = el("pre", { class: "file", tabindex: 0, "aria-label": "Settings" });
   const parts = el("nav", { "aria-label": "On this page", class: "parts" });
-  const usage = charts([["services", ref], ["hosts", ref], ["ports", ref]]);
+  const usage = charts([["services", ref], ["hosts", ref], ["protocols", ref], ["revisions", ref], ["ports", ref]]);
   fill(
     main,
     el("section", { class: "headline" }, title, status, actions, problem, parts),

@@ -41,3 +41,12 @@ def test_tasks_in_one_slot_are_summed_and_new_tasks_start_from_zero() -> None:
     assert math.isnan(web.values[MEASURES[Subject.TASK].index("received")])
     assert (port.subject, port.service, port.name) == (Subject.PORT, "web", "80/tcp")
     assert port.values == pytest.approx((1.0, 0.0, 10.0))
+
+
+def test_an_idle_host_reports_zero_and_a_host_without_a_baseline_reports_nothing() -> None:
+    idle, new, unknown = ((Subject.HOST, "web", name) for name in ("idle", "new", "unknown"))
+    before = NodeCounts(0.0, MachineCounts(0, 0, 0, 0, 0), 0, 0, {}, {idle: (10.0,)})
+    traffic = dict.fromkeys((idle, new, unknown), (10.0,))
+    after = before._replace(at_s=5.0, traffic=traffic, new_traffic=frozenset((new,)))
+    _, *samples = compute_samples(before, after)
+    assert {sample.name: sample.values for sample in samples} == {"idle": (0.0,), "new": (2.0,)}

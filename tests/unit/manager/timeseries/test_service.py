@@ -22,8 +22,8 @@ from skep.domain.messages.history import (
     HistoryOf,
     HistoryReport,
     Sample,
-    SampleBatch,
     Subject,
+    create_batch,
 )
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
@@ -66,7 +66,7 @@ class Manager:
         at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        batch = SampleBatch(at_s=at_s, samples=samples)
+        batch = create_batch(at_s, samples)
         await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(batch,))))
 
     async def query(self, scope: HistoryOf, *names: str, **fields: Any) -> GetHistoryResponse:
@@ -234,3 +234,28 @@ def test_quantiles_interpolate_between_bucket_bounds() -> None:
     assert quantile(counts, LATENCY_BOUNDS_S, 0.99) == pytest.approx(0.095)
     counts[-1] = 1000.0
     assert quantile(counts, LATENCY_BOUNDS_S, 0.99) == LATENCY_BOUNDS_S[-1]
+
+
+def test_requests_by_protocol_and_revision_are_stored_and_recent(tmp_path: Path) -> None:
+    values = (2.0,) * len(MEASURES[Subject.HOST])
+
+    async def report(manager: Manager) -> None:
+        await manager.report(
+            "n1",
+            Sample(subject=Subject.PROTOCOL, service="web", name="a.org sse", values=values),
+            Sample(subject=Subject.REVISION, service="web", name="7", values=values),
+        )
+        await query(manager)
+
+    async def query(manager: Manager) -> None:
+        now_s = manager.env.wall() // SECOND_NS
+        for scope, name in (
+            (HistoryOf.PROTOCOLS, "a.org sse"),
+            (HistoryOf.REVISIONS, "web revision 7"),
+        ):
+            response = await manager.query(scope, "web")
+            requests = response.series[0]
+            assert (requests.name, requests.points.count(2.0)) == (name, 1)
+            assert response.first_s + (len(requests.points) - 1) * STEP_S > now_s - 7
+
+    run(tmp_path, report, query)
