@@ -38,6 +38,11 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     new: str | None
 
 
+def release_changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
+    """Return the differences between two revisions, which do not include the replica count."""
+    return changes(replace(old, replicas=new.replicas), new)
+
+
 def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
     """Return the changed fields, in stack file order."""
     before, after = dict(_fields(old)), dict(_fields(new))

@@ -150,7 +150,9 @@ def _build_revisions(
     details = []
     for index, revision in enumerate(revisions):
         previous = revisions[index + 1] if index + 1 < len(revisions) else None
-        changes = differ.summary(differ.changes(previous.spec, revision.spec)) if previous else ""
+        changes = (
+            differ.summary(differ.release_changes(previous.spec, revision.spec)) if previous else ""
+        )
         details.append(
             RevisionDetails(
                 number=revision.number,
@@ -179,7 +181,7 @@ async def diff(cluster: Cluster, params: Params) -> dict[str, object]:
             raise BadRequest(
                 f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
             )
-    changes = await compute(differ.changes, specs[old], specs[new])
+    changes = await compute(differ.release_changes, specs[old], specs[new])
     return {"old": old, "new": new, "lines": tuple(differ.lines(changes))}
 
 

@@ -191,7 +191,7 @@ def test_scaling_does_not_interrupt_update(stage: Stage) -> None:
     stage.run()
     status = status_of(stage)
     assert (status.state, status.started_at_ns) == (UpdateState.UPDATING, started_at_ns)
-    assert (status.revision, status.base_revision) == (3, 1)
+    assert (status.revision, status.base_revision) == (2, 1)
     stage.advance(10.0)
     stage.run()
     stage.advance(10.0)

@@ -53,7 +53,7 @@ def fields(
 
     def changes(revision: Revision) -> str:
         before = older.get(revision.number)
-        return differ.summary(differ.changes(before.spec, revision.spec)) if before else ""
+        return differ.summary(differ.release_changes(before.spec, revision.spec)) if before else ""
 
     def description(of: Revision) -> str:
         return of.note if of.note not in ("", "updated") else changes(of) or of.note
@@ -81,7 +81,7 @@ async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
     service = (await cluster.services.get(options.ref)).service
     revisions = await cluster.services.history(service.id)
     old, new = _select_revisions(service, revisions, options)
-    differences = differ.changes(old.spec, new.spec)
+    differences = differ.release_changes(old.spec, new.spec)
     if options.format != "text":
         header = {"service": service.name, "from": old.number, "to": new.number}
         changes = {"changes": msgspec.to_builtins(differences)}

@@ -154,11 +154,12 @@ def test_manual_rollback_shows_progress_and_succeeds(release: Release, line: str
     assert release.row.spec.task.run.image == "v1"
 
 
-def test_rollback_reports_scaling_down(release: Release) -> None:
+def test_rollback_keeps_replica_count(release: Release) -> None:
     shell = release.shell
+    assert shell.skep("service update web --image v2 -d") == 0
     assert shell.skep("service scale web=5 -d") == 0
     assert shell.skep("service rollback web -d") == 0
-    assert shell.err.endswith("scaled web down from 5 to 3 to match the earlier spec\n")
+    assert (release.row.spec.task.run.image, release.row.spec.replicas) == ("v1", 5)
 
 
 def test_rollback_to_a_specific_revision(release: Release) -> None:
@@ -368,18 +369,17 @@ def test_service_history_lists_revisions(release: Release) -> None:
     assert shell.skep("service history web") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
     assert lines[0] == ["REVISION", "CREATED", "IMAGE", "TASKS", "CHANGES"]
-    assert [line[0] for line in lines[1:]] == ["3 *", "2", "1"]
+    assert [line[0] for line in lines[1:]] == ["2 *", "1"]
     assert [line[2:] for line in lines[1:]] == [
-        ["v2", "2", "scaled from 3 to 2"],
-        ["v2", "0", "image, environment"],
+        ["v2", "2", "image, environment"],
         ["v1", "0", "created"],
     ]
     shell.skep("service rollback web --to 1 -d")
     rows = shell.rows("service history web")
     assert (rows[0]["note"], rows[0]["is_present"]) == ("rollback to 1", True)
-    assert rows[0]["changes"] == "image, environment, replicas"
+    assert rows[0]["changes"] == "image, environment"
     assert shell.skep("service history web -q") == 0
-    assert shell.out.split() == ["4", "3", "2", "1"]
+    assert shell.out.split() == ["3", "2", "1"]
 
 
 def test_service_diff_compares_two_revisions(release: Release) -> None:

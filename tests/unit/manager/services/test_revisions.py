@@ -73,7 +73,7 @@ V1 = release("v1")
     ("new", "is_rolled_out"),
     [
         (release("v2"), True),
-        (release("v1", replicas=9), False),
+        (release("v1", replicas=9, labels=(("a", "c"),)), False),
         (release("v1", labels=(("a", "b"),)), False),
         (release("v1", update=UpdatePolicy(parallelism=7)), False),
         (release("v1", ports=(Port(target=80, published=8080),)), True),
@@ -143,10 +143,10 @@ def test_scaling_does_not_change_update_state() -> None:
     store.update(release("v2"))
     initial = status_of(store)
     store.update(release("v2", replicas=5))
-    assert status_of(store) == replace(initial, revision=3)
+    assert status_of(store) == initial
     paused = set_state(store, UpdateState.PAUSED)
     store.update(release("v2", replicas=6))
-    assert status_of(store) == replace(paused, revision=4)
+    assert status_of(store) == paused
 
 
 @pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED])

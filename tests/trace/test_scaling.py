@@ -1,0 +1,118 @@
+"""Scaling is independent of releases, and of their history and rollbacks."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.cli.errors import Exit
+from skep.domain.base import replace
+from skep.domain.rows.objects import Revision, revision_id
+from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import CallError
+from skep.manager.dockerapi.core.services import spec_index
+from skep.manager.dockerapi.core.specs import current_spec
+from skep.manager.store.core.transaction import Transaction
+from tests.trace.support.events import stage
+from tests.trace.support.operator import Operator
+from tests.trace.support.stage import Stage, spec
+from tests.trace.test_releases import deployed
+
+__all__ = ["stage"]
+
+FILE = """
+    services:
+      web: {image: "box:${V:-1}", deploy: {replicas: "${N:-2}"}}
+      api: {image: box, command: "sh -c '${C:-sleep 99999}'"}
+    """
+
+
+def scale(stage: Stage, replicas: int, name: str = "web") -> None:
+    stage.update(replace(stage.service(name).spec, replicas=replicas))
+
+
+def state(operator: Operator) -> tuple[str, int]:
+    operator.sleep(60)
+    return operator.stage.service("s_web").spec.task.run.image, operator.running()["web"]
+
+
+def test_rollback_after_many_scalings_restores_previous_release(stage: Stage) -> None:
+    stage.create(spec(image="good"))
+    stage.update(spec(image="bad"))
+    for count in range(2, 22):
+        scale(stage, count)
+        stage.settle()
+    assert stage.service().revision == 2
+    assert stage.roll_back("web").spec == spec(image="good", replicas=21)
+
+
+def test_scaling_leaves_nothing_to_roll_back(stage: Stage) -> None:
+    stage.create(spec())
+    scale(stage, 5)
+    with pytest.raises(CallError, match="no previous spec"):
+        stage.roll_back("web")
+
+
+def test_rollback_skips_scaling_revision_of_previous_release(stage: Stage) -> None:
+    stage.create(spec(image="good"))
+    service = stage.update(spec(image="bad"))
+
+    def scale_with_revision(tx: Transaction) -> None:
+        scaled, id_ = replace(service.spec, replicas=4), revision_id(service.id, 3)
+        tx.update(replace(stage.service(), spec=scaled, revision=3, previous_revision=2))
+        tx.create(Revision(id=id_, service_id=service.id, number=3, spec=scaled, task_revision=2))
+
+    stage.store.commit(scale_with_revision)
+    assert stage.roll_back("web").spec == spec(image="good", replicas=4)
+
+
+def test_rollback_does_not_multiply_writers_of_a_volume(stage: Stage) -> None:
+    stage.create(spec(replicas=1, mounts=(Mount(kind=MountKind.VOLUME, source="db", target="/d"),)))
+    stage.update(spec(image="stateless"))
+    scale(stage, 4)
+    assert stage.roll_back("web").spec.replicas == 1
+
+
+def test_docker_api_sees_new_count_and_version(stage: Stage) -> None:
+    stage.create(spec())
+    index = spec_index(stage.store.tables, stage.service())
+    scale(stage, 7)
+    assert current_spec(stage.store.tables, stage.service()).replicas == 7
+    assert spec_index(stage.store.tables, stage.service()) > index
+
+
+def test_deploy_applies_count_from_file_without_a_revision() -> None:
+    operator = deployed(FILE)
+    scale(operator.stage, 5, "s_web")
+    scale(operator.stage, 3, "s_api")
+    assert operator.deploy() == Exit.OK
+    operator.sleep(60)
+    assert operator.running() == {"api": 3, "web": 2}
+    assert operator.stack.revision == operator.stage.service("s_web").revision == 1
+
+
+@pytest.mark.parametrize("version", ["1", "2"])
+def test_failed_deploy_restores_count_from_before(version: str) -> None:
+    operator = deployed(FILE)
+    scale(operator.stage, 4, "s_web")
+    assert operator.deploy(V=version, N="1", C="exit 1") == Exit.ROLLED_BACK
+    assert state(operator) == ("box:1", 4)
+    assert operator.deploy(N="3") == Exit.OK
+
+
+@pytest.mark.parametrize("version", ["1", "2"])
+def test_failed_deploy_keeps_count_set_since(version: str) -> None:
+    operator = deployed(FILE)
+    operator.deploy(V=version, N="3", C="sleep 3; exit 1", interrupted_after_s=0.5)
+    scale(operator.stage, 5, "s_web")
+    operator.sleep(60)
+    assert state(operator) == ("box:1", 5)
+
+
+@pytest.mark.parametrize(("scaled", "expected"), [(3, 2), (5, 5)])
+def test_stack_rollback_reverts_only_counts_from_file(scaled: int, expected: int) -> None:
+    operator = deployed(FILE)
+    first = operator.stack.spec
+    assert operator.deploy(V="2", N="3") == Exit.OK
+    scale(operator.stage, scaled, "s_web")
+    operator.stage.deploy(first, is_rollback=True)
+    assert state(operator) == ("box:1", expected)
