@@ -68,6 +68,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes ListVolumeMoves CancelVolumeMove RemoveOldCopy PlanDrain "
             "PlanReboot RebootNodes CancelReboot ListReboots "
+            "PlanRebalance StartRebalance CancelRebalance SetAutoRebalance GetRebalance "
             "AcceptDuplicate DismissDuplicate "
             "AddChannel TestChannel RemoveChannel GetNotifications "
             "TransferLeadership Backup SetAutolock GetUnlockKey EnableStorage",

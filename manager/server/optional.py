@@ -9,7 +9,8 @@ from typing import Any
 from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.notifications import NotificationChannel
-from skep.domain.rows.objects import Cluster, Service
+from skep.domain.rows.objects import Cluster, Service, Task
+from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery, RecoveryPhase
 from skep.domain.rows.restores import Restore
@@ -42,6 +43,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
         defer("moves", _create_mover, {VolumeMove: lambda move: not move.is_finished}),
         defer("reboots", _create_reboot_driver, {Reboot: lambda reboot: not reboot.is_finished}),
+        defer("rebalance", _create_rebalancer, {Rebalance: bool}),
         defer("restores", _create_restorer, {Restore: lambda restore: not restore.is_finished}),
         defer("recovery", _create_recovery_driver, {Recovery: _is_recovering}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
@@ -75,6 +77,16 @@ def _create_reboot_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any
     from skep.manager.reboots.actor import RebootDriver
 
     return RebootDriver(execs.env, keys, execs.store, term, execs.leader)
+
+
+def _create_rebalancer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.rebalance.actor import Rebalancer
+
+    def silent_ns(task: Task) -> int | None:
+        dispatcher = execs.leader.dispatcher
+        return None if dispatcher is None else dispatcher.silent_ns(task)
+
+    return Rebalancer(execs.env, keys, execs.store, term, silent_ns)
 
 
 def _create_restorer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

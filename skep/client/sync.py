@@ -42,6 +42,7 @@ from skep.client import (
     moves,
     notifications,
     objects,
+    rebalance,
     reboots,
     recovery,
     restores,
@@ -403,6 +404,17 @@ class Reboots(Blocking[reboots.Reboots]):
     cancel = blocking(reboots.Reboots.cancel)
 
 
+class Rebalancing(Blocking[rebalance.Rebalancing]):
+    """Operations that move running tasks to less crowded nodes."""
+
+    plan = blocking(rebalance.Rebalancing.plan)
+    start = blocking(rebalance.Rebalancing.start)
+    status = blocking(rebalance.Rebalancing.status)
+    wait = blocking(rebalance.Rebalancing.wait, callback="progress")
+    cancel = blocking(rebalance.Rebalancing.cancel)
+    set_automatic = blocking(rebalance.Rebalancing.set_automatic)
+
+
 class Volumes(Blocking[files.Volumes]):
     """Operations on named volumes and their files."""
 
@@ -554,6 +566,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.registries = Registries(inner.registries, loop)
         self.moves = Moves(inner.moves, loop)
         self.reboots = Reboots(inner.reboots, loop)
+        self.rebalancing = Rebalancing(inner.rebalancing, loop)
         self.volumes = Volumes(inner.volumes, loop)
         self.backups = Backups(inner.backups, loop)
         self.images = Images(inner.images, loop)

@@ -70,6 +70,12 @@ def find_obstacle(
     return None
 
 
+def find_overlap_obstacle(spec: ServiceSpec, tasks: Iterable[Task]) -> Obstacle | None:
+    """Return what, apart from mounts, makes it unsafe to run two tasks in one slot, or None."""
+    obstacles = (*_exclusive_resource_obstacles(spec), *_written_file_obstacles(spec, tasks))
+    return next(iter(obstacles), None)
+
+
 def resolve_policy(
     policy: UpdatePolicy, obstacle: Obstacle | None, *, is_rollback: bool = False
 ) -> UpdatePolicy:

@@ -77,6 +77,8 @@ def describe_task(old: Task | None, new: Task) -> list[str]:
         phrases.append(killed_text(kills))
     if old is not None and (old.lost_at_ns is None) != (new.lost_at_ns is None):
         phrases.append("node reconnected" if new.lost_at_ns is None else "node lost")
+    if old is None and new.destination_id is not None:
+        phrases.append("created by rebalancing")
     old_desired_state = DesiredState.RUNNING if old is None else old.desired_state
     if new.desired_state is not old_desired_state and not new.is_terminal:
         phrases.append(_DESIRED_STATE_MESSAGES[new.desired_state])

@@ -31,6 +31,8 @@ PLANNERS: Mapping[str, Planner] = {
     "remove-file": files.remove,
     "availability": nodes.availability,
     "label": nodes.label,
+    "rebalance": nodes.rebalance,
+    "auto-rebalance": nodes.auto_rebalance,
     "role": nodes.role,
 }
 """The function that plans each change."""

@@ -34,6 +34,7 @@ LEFT_OUT = {
     ("storage.md", "skep storage *"): GLUSTER,
     ("moving-volumes.md", "*"): MOVES,
     ("cli.md", "skep volume move *"): MOVES,
+    ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
     ("storage.md", "gluster *"): GLUSTER,
     ("restore.md", "skep backup *"): "requires backups: tests/backups/test_restore.py covers it",
     ("storage.md", "ss -K *"): GLUSTER,

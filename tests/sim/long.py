@@ -84,6 +84,7 @@ SCENARIOS = {
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",
+    "rebalance": "tests.sim.scenarios.rebalance:rebalance",
     "member-data": "tests.sim.scenarios.member_data:member_data",
     "restores": "tests.sim.scenarios.restores:restores",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",

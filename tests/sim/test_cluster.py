@@ -217,6 +217,11 @@ def test_a_move_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> N
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("rebalance", 0), ids=_name)
+def test_rebalancing_keeps_all_replicas_running(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("reboots", 0), ids=_name)
 def test_a_rolling_reboot_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

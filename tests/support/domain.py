@@ -54,6 +54,7 @@ from skep.domain.rows import (
     objects,
     pool,
     problems,
+    rebalance,
     recovery,
     stacks,
     updates,
@@ -68,6 +69,7 @@ from skep.domain.spec import container, hooks, jobs, order, preview, rules, serv
 
 MODULES = (
     rebootsrows,
+    rebalance,
     datapaths,
     mesh,
     preflight,

@@ -23,7 +23,7 @@ def test_rebalance_and_power_outage(topology: Topology) -> None:
         return set()
 
     assert list_serving_nodes() == {"m1"}
-    m1.skep("service", "restart", "app_web")
+    m1.skep("node", "rebalance")
     eventually(lambda: list_serving_nodes() == {"m1", "w1"}, WITHIN_S, "tasks on both nodes")
 
     m1.power_off()

@@ -83,7 +83,19 @@ CREATED_LIMIT = COMMAND_CHANGES_LIMIT
 
 
 def reconcile(snapshot: Snapshot) -> Plan:
-    """Compute the next changes for a service."""
+    """Compute the next changes for a service.
+
+    Any change takes precedence over rebalancing, and first removes the provisional tasks.
+    """
+    plan = _reconcile(snapshot)
+    if snapshot.provisional and not plan.is_empty:
+        plan = Plan()
+        for task in snapshot.provisional:
+            plan.decide().discard_provisional(task, "the service is changing")
+    return plan
+
+
+def _reconcile(snapshot: Snapshot) -> Plan:
     plan = Plan(budget_wait="" if snapshot.service.budget_wait else None)
     if snapshot.service.is_removing:
         for task in snapshot.tasks:
@@ -131,7 +143,7 @@ def _wait_for_turn(snapshot: Snapshot, queued_at_ns: int) -> Plan:
     if is_overdue or not snapshot.queue_blocker():
         # Act in the same transaction. Until then, stopped tasks look like slots that gave up.
         service = replace(snapshot.service, queued_at_ns=None)
-        plan = reconcile(dataclasses.replace(snapshot, service=service))
+        plan = _reconcile(dataclasses.replace(snapshot, service=service))
         plan.is_dequeued, plan.is_settled = True, False
         return plan
     return Plan(recheck_at_ns=snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)

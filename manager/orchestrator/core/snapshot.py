@@ -91,11 +91,14 @@ class Snapshot:
     budget_peers: Callable[[], Sequence[Snapshot]] = tuple
     """Returns snapshots of the other services that share the budget."""
     silent_ns: SilentNs = never_silent
+    provisional: Sequence[Task] = ()
+    """The tasks that rebalancing is starting. They are not included in `tasks`."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid."""
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
+        is_same = is_same and self.provisional == earlier.provisional
         return is_same and not self.previous_writers() and not earlier.previous_writers()
 
     @property
@@ -403,6 +406,8 @@ def read_snapshot(
     `new_id` generates the IDs of new tasks.
     """
     tasks = tuple([t for t in view.tasks_of_service(service.id) if t.trial_node_id is None])
+    if provisional := tuple([task for task in tasks if task.destination_id is not None]):
+        tasks = tuple(task for task in tasks if task.destination_id is None)
     requirements = RequirementsReader(view)
 
     @functools.cache
@@ -456,6 +461,7 @@ def read_snapshot(
             for peer in find_peers(view, service)
         ],
         silent_ns=silent_ns,
+        provisional=provisional,
     )
 
 

@@ -164,14 +164,15 @@ def _prefer_upgraded(
     requirements: TaskRequirements, best: NodeLoad | None, loads: dict[NodeId, NodeLoad]
 ) -> NodeLoad | None:
     """Return an upgraded node instead of `best` if the task needs one and one is suitable."""
-    if best is None or not requirements.needs_task_dns or _has_task_dns(best):
+    if best is None or not requirements.needs_task_dns or has_task_dns(best):
         return best
     allowed = loads if requirements.nodes is None else requirements.nodes
-    upgraded = frozenset(id_ for id_ in allowed if _has_task_dns(loads[id_]))
+    upgraded = frozenset(id_ for id_ in allowed if has_task_dns(loads[id_]))
     return _best_pinned(requirements, upgraded, loads) or best
 
 
-def _has_task_dns(load: NodeLoad) -> bool:
+def has_task_dns(load: NodeLoad) -> bool:
+    """Return whether a node can run tasks that have `TaskRequirements.needs_task_dns`."""
     return lookup(load.node.description.attributes, TASK_DNS_ATTRIBUTE) is not None
 
 

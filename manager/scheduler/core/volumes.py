@@ -82,6 +82,9 @@ class VolumeLocations:
                 requirements, nodes=frozenset(self._loads.keys() & {node_id}), volumes=()
             )
         requirements = self._follow_data(requirements)
+        if (node_id := requirements.task.destination_id) is not None:
+            allowed = self._loads.keys() if requirements.nodes is None else requirements.nodes
+            requirements = replace(requirements, nodes=frozenset(allowed & {node_id}))
         for use in requirements.volumes if self._guarded else ():
             nodes = frozenset(self._loads) if requirements.nodes is None else requirements.nodes
             if excluded := self._find_exclusions(use, requirements.task, nodes):

@@ -12,6 +12,7 @@ from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, Ba
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import Cluster, Object, Service
+from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
@@ -26,7 +27,7 @@ FEATURE_LEVEL = 2
 _NEW_KINDS = frozenset(
     (
         *(Backup, BackupDestination, BackupSeries, BackupSettings, Recovery, Restore),
-        *(Incident, Notification, NotificationChannel, Reboot, VolumeMove),
+        *(Incident, Notification, NotificationChannel, Reboot, Rebalance, VolumeMove),
     )
 )
 

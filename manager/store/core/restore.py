@@ -21,6 +21,7 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.rebalance import Rebalance, RebalanceRun
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
@@ -82,6 +83,8 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
     match row:
         case User():
             return replace(row, serials=(), expires_at_ns=0)
+        case Rebalance():
+            return replace(row, run=RebalanceRun(), current=None, history=())
         case Cluster():
             return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():

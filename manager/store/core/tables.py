@@ -33,6 +33,7 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
@@ -76,6 +77,7 @@ TABLES: Mapping[str, type[Object]] = {
     "incident": Incident,
     "notification": Notification,
     "reboot": Reboot,
+    "rebalance": Rebalance,
 }
 """All tables by their on-disk name, in snapshot order."""
 

@@ -374,6 +374,7 @@ def node(node: Subparsers) -> None:
     ):
         command(node, name, f"node.{name}", NodeRoleOptions, text, target, waiting).refs("NODE")
     _add_reboot(node)
+    _add_rebalance(node)
     _add_duplicates(node)
     _add_setup(node)
 
@@ -401,6 +402,29 @@ def _add_reboot(node: Subparsers) -> None:
     reboot.value("--timeout", "DURATION", text, dest="timeout_s", type=seconds)
     reboot.switch("--status", "follow the current reboot, or show the result of the last reboot")
     reboot.switch("--cancel", "cancel the current reboot")
+
+
+class NodeRebalanceOptions(ClusterOptions):
+    """Options for `skep node rebalance`."""
+
+    dry_run: bool
+    detach: bool
+    status: bool
+    cancel: bool
+    auto: str | None
+    interval_s: float | None
+
+
+def _add_rebalance(node: Subparsers) -> None:
+    text = "move running tasks to less crowded nodes"
+    parser = command(node, "rebalance", "rebalance.rebalance", NodeRebalanceOptions, text, target)
+    parser.switch("--dry-run", "list the moves without making them")
+    parser.switch("-d --detach", "exit immediately instead of waiting")
+    parser.switch("--status", "show the settings, the progress and recent moves")
+    parser.switch("--cancel", "cancel the current run")
+    parser.value("--auto", "MODE", "turn automatic rebalancing on or off", choices=("on", "off"))
+    text = "minimum time between automatic moves (default: 1m)"
+    parser.value("--interval", "DURATION", text, dest="interval_s", type=seconds)
 
 
 class NodeAcceptDuplicateOptions(ClusterOptions):

@@ -435,6 +435,10 @@ class Task(Object, frozen=True, kw_only=True):
     """If set, the task is only prepared on this node, to test it as the target of a volume move. It
     never starts, and does not count as a task of its slot.
     """
+    destination_id: NodeId | None = None
+    """If set, the task is provisional: rebalancing is starting it on this node, and it does not
+    count as a task of its slot until it takes over.
+    """
 
     @property
     def kill_at_ns(self) -> int | None:

@@ -3,7 +3,7 @@
 import { draw, sortTasks } from "./cells.js";
 import { byName, pluralize, el, fill, setText, size } from "./dom.js";
 import { sparkline } from "./charts.js";
-import { query, createLoader } from "./api.js";
+import { action, change, edit, query, createLoader } from "./api.js";
 import { nodeView } from "./map.js";
 import { timeline } from "./timeline.js";
 
@@ -29,7 +29,7 @@ export function home(main, live) {
       el(
         "div",
         { class: "right" },
-        el("section", { class: "nodes", "aria-labelledby": "nodes-title" }, el("div", { class: "heading" }, el("h2", { id: "nodes-title" }, "Nodes"), el("a", { href: "/wall" }, "Wall display")), nodes.element),
+        el("section", { class: "nodes", "aria-labelledby": "nodes-title" }, el("div", { class: "heading" }, el("h2", { id: "nodes-title" }, "Nodes"), el("a", { href: "/wall" }, "Wall display")), nodes.element, el("div", { class: "buttons" }, rebalanceButtons(live.me.may))),
         events.element,
       ),
     ),
@@ -49,6 +49,14 @@ export function home(main, live) {
     events.close();
   };
   return update;
+}
+
+function rebalanceButtons(may) {
+  const mode = { name: "mode", label: "Automatic rebalancing", options: ["on", "off"] };
+  return [
+    action(may, "Rebalance", "rebalance", () => change("Rebalance", "rebalance", {})),
+    action(may, mode.label, "auto-rebalance", () => edit("Set mode", "auto-rebalance", {}, [mode])),
+  ];
 }
 
 /** Returns a one-sentence summary of the cluster's health. */

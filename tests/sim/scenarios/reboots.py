@@ -58,7 +58,7 @@ async def reboots(world: World) -> None:
             world.after(0.2, check)
 
         check()
-        _crash_leader_later(cluster)
+        crash_leaders(cluster)
         names = [worker.name for worker in cluster.workers]
         reboot = await client.reboots.start(names, accept=await client.reboots.plan(names))
         await client.reboots.wait(reboot.id)
@@ -66,7 +66,8 @@ async def reboots(world: World) -> None:
         assert {node.availability for node in await client.nodes.list()} == {Availability.ACTIVE}
 
 
-def _crash_leader_later(cluster: SimCluster) -> None:
+def crash_leaders(cluster: SimCluster) -> None:
+    """Crash and restart the leader at random intervals, from now on."""
     world = cluster.world
 
     def crash() -> None:

@@ -166,7 +166,7 @@ def test_commands_and_groups_are_offered() -> None:
     assert "__complete" not in complete("")
     assert complete("serv") == ["service"]
     expected = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
-    expected += ["reboot", "rm", "setup-docker", "setup-podman", "update"]
+    expected += ["rebalance", "reboot", "rm", "setup-docker", "setup-podman", "update"]
     assert complete("node ") == expected
 
 

@@ -1,0 +1,1 @@
+"""Moves running tasks to less crowded nodes."""
