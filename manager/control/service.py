@@ -29,6 +29,7 @@ from skep.manager.control import lazy
 from skep.manager.control.core import (
     autolock,
     budgets,
+    canary,
     cluster,
     duplicates,
     lifecycle,
@@ -76,6 +77,8 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         services.create_service,
         services.update_service,
         services.rollback_service,
+        canary.promote_service,
+        canary.abort_service,
         services.remove_service,
         services.remove_task,
         services.restart_task,

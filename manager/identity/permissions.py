@@ -43,6 +43,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         (
             DEPLOYERS,
             SMALL,
+            "PromoteService AbortService "
             "RollbackService RemoveService RemoveTask RestartTask RunJob PauseJob RemoveStack "
             "StopStack StartStack RestartStack OverrideBudget RunBackup RemoveBackup "
             "RemoveNetwork RemoveConfig RemoveSecret RemoveVolume "

@@ -19,7 +19,6 @@ from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import ServiceSpec
 from skep.manager.orchestrator.core import downgrades
 from skep.manager.orchestrator.core.holds import end_released_holds
 from skep.manager.orchestrator.core.jobs import reconcile_job
@@ -37,14 +36,12 @@ from skep.manager.orchestrator.core.snapshot import (
 )
 from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, record_storage
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
-from skep.manager.services import failed_images
+from skep.manager.services import canary, failed_images
 from skep.manager.services.authors import act_for, audit_deferred
 from skep.manager.services.member_data import record_writer
 from skep.manager.services.revisions import (
+    find_rollback_blocker,
     latest_revision,
-    missing_file,
-    missing_network,
-    published_port_conflict,
     roll_back,
     rollback_target,
     spec_of,
@@ -355,6 +352,9 @@ def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
 
     Pause the update instead if a rollback is impossible or would downgrade the service's data.
     """
+    if service.canary is not None and service.canary.phase.keeps_stable:
+        canary.abort(tx, service, reason)
+        return
     base = rollback_target(tx, service)
     is_explicit = downgrades.allows_downgrade(service.spec)
     if base is not None and not (is_explicit and downgrades.may_downgrade_to(tx, service, base)):
@@ -364,7 +364,7 @@ def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
     elif base.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
-        problem = _rollback_blocker(tx, base.spec)
+        problem = find_rollback_blocker(tx, base.spec)
     if base is not None and not problem:
         failed = tx.get(Revision, revision_id(service.id, service.revision))
         act_for(tx, "" if failed is None else failed.author)
@@ -382,12 +382,6 @@ def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
     )
     tx.update(replace(service, update=paused))
     failed_images.mark_paused(tx, service)
-
-
-def _rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
-    """Return why an earlier spec cannot be restored, or "" if it can."""
-    conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
-    return missing_file(tx, spec) if conflict is None else conflict[1]
 
 
 def _affects_placement(change: Change) -> bool:

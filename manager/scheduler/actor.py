@@ -32,6 +32,7 @@ from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.storage import write_locations
 from skep.manager.scheduler.core.usage import Usage, equivalence_key
 from skep.manager.scheduler.core.volumes import VolumeLocations, encoded_size
+from skep.manager.services.canary_status import select_track
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change, task_weight
 from skep.manager.store.core.transaction import Transaction
@@ -149,7 +150,13 @@ def place_pending(
     for placement in itertools.chain(decided, unschedulable.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
             slot_tasks = slot_of(placement.task.service_id).get(placement.task.run_slot, ())
-            placement = place_as_replacement(placement, loads, requirements_of, places, slot_tasks)
+            placement = place_as_replacement(
+                placement,
+                loads,
+                requirements_of,
+                places,
+                select_track(tx, placement.task, slot_tasks),
+            )
         undecided.pop(placement.task.id)
         key = placement.task.service_id, placement.task.revision
         if placement.explanation and placement.task.id not in unschedulable and key not in rejected:

@@ -26,7 +26,7 @@ from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference, content_of
 from skep.domain.updates import find_obstacle, resolve_policy
-from skep.manager.services import failed_images
+from skep.manager.services import canary_status, failed_images
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
@@ -44,13 +44,19 @@ def create(tx: Transaction, service: Service) -> None:
 
 
 def change(
-    tx: Transaction, service: Service, spec: ServiceSpec, *, start_run: bool = True
+    tx: Transaction,
+    service: Service,
+    spec: ServiceSpec,
+    *,
+    start_run: bool = True,
+    is_rollback: bool = False,
 ) -> Service:
     """Apply a new spec to a service and return the updated service.
 
     An identical spec changes nothing, except that it resumes a paused update and starts a stopped
     service. A job starts a run with the new spec unless `start_run` is false, as it is during a
     rollback. A spec that differs only in its replica count scales the service, without a revision.
+    With `is_rollback`, the spec is not released as a canary.
     """
     status = service.update
     if spec == service.spec:
@@ -60,6 +66,7 @@ def change(
         if status is None or not status.state.is_paused:
             return service
         resumed = replace(service, update=_new_update_status(tx, service))
+        resumed = canary_status.after_change(tx, service, resumed, is_rollback=is_rollback)
         tx.update(resumed)
         return resumed
     is_scaling = is_same_release(service.spec, spec)
@@ -68,6 +75,7 @@ def change(
     else:
         changed = _with_spec(tx, service, spec)
         changed = replace(changed, update=_status_after(tx, service, changed))
+        changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
     changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=start_run)
     changed = pause_new_schedule(tx, service, changed)
@@ -236,6 +244,7 @@ def roll_back(  # noqa: PLR0913 - independent options
         rolled_back = replace(
             rolled_back, is_stopped=True, queued_at_ns=service.queued_at_ns, update=status
         )
+    rolled_back = canary_status.after_rollback(tx, service, rolled_back)
     tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
@@ -281,6 +290,12 @@ def rollback_target(tx: Transaction, service: Service) -> Revision | None:
     row = tx.get(Revision, revision_id(service.id, status.base_revision))
     is_same = row is None or release_identity(row.spec) == release_identity(service.spec)
     return None if is_same else row
+
+
+def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
+    """Return why an earlier spec cannot be restored, or "" if it can."""
+    conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
+    return missing_file(tx, spec) if conflict is None else conflict[1]
 
 
 def published_port_conflict(
@@ -491,7 +506,9 @@ def _with_resolved_policy(
     tasks = tuple(tx.tasks_of_service(service.id))
     running = {task.revision for task in tasks if task.status.is_up}
     old = (spec_of(tx, service.id, revision) or spec for revision in running)
-    blocker = find_obstacle(spec, tasks, nodes(), old)
+    # A canary or blue-green strategy declares that the tasks of two revisions may overlap.
+    may_overlap = spec.canary.is_enabled and service.spec.canary.is_enabled
+    blocker = None if may_overlap else find_obstacle(spec, tasks, nodes(), old)
     policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)
     is_order_inferred = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
     return replace(status, policy=policy, may_stop_first=is_order_inferred)

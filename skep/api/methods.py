@@ -95,6 +95,8 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ListServices": Method(control.ListServicesRequest, control.ListServicesResponse),
         "UpdateService": Method(control.UpdateServiceRequest, objects.Service),
         "RollbackService": Method(control.RollbackServiceRequest, objects.Service),
+        "PromoteService": Method(control.PromoteServiceRequest, objects.Service),
+        "AbortService": Method(control.AbortServiceRequest, objects.Service),
         "RunJob": Method(control.RunJobRequest, control.RunJobResponse),
         "PauseJob": Method(control.PauseJobRequest, objects.Service),
         "StopStack": Method(control.StackServicesRequest, control.StackServicesResponse),

@@ -7,9 +7,11 @@ from typing import Any
 from skep.domain.base import Pairs
 from skep.domain.checks.service import LABEL_KEY
 from skep.domain.options import values
+from skep.domain.options.canary import parse_steps
 from skep.domain.options.service import SERVICE
 from skep.domain.options.servicetypes import CONSTRAINTS, PREFERENCE
 from skep.domain.options.types import COUNT_LIMIT
+from skep.domain.spec.canary import CanaryStep, UpdateStrategy
 from skep.domain.spec.modes import NO_REPLICAS
 from skep.domain.spec.service import FailureAction, Fencing, Platform, RestartCondition, ServiceMode
 from skep.stackfile import keys
@@ -58,6 +60,8 @@ def deploy_values(fields: Fields, deploy: Fields) -> dict[str, Any]:
 def _values(fields: Fields, path: str) -> dict[str, Any]:
     """Read the values of a section and its subsections."""
     settings = fields.values(SERVICE, _READERS, f"{path}.")
+    if path == "deploy.update_config" and "x-canary" in fields and "x-strategy" not in fields:
+        settings["canary.strategy"] = UpdateStrategy.CANARY
     for inner, section in keys.SECTIONS.items():
         outer, _, name = inner.rpartition(".")
         if outer == path:
@@ -152,6 +156,12 @@ def _rollback_action(cursor: Cursor) -> FailureAction:
     return FailureAction.PAUSE
 
 
+def _steps(cursor: Cursor) -> tuple[CanaryStep, ...]:
+    """Read the steps of a canary, from a list or from comma-separated text."""
+    items = [cursor] if cursor.is_scalar else cursor.items()
+    return tuple(step for item in items for step in item.parse_with(parse_steps))
+
+
 def _labels(cursor: Cursor) -> Pairs:
     """Read service labels, dropping invalid names with a warning.
 
@@ -227,6 +237,8 @@ def warn_if_healthcheck_needed(fields: Fields) -> None:
 
 _READERS: Readers = {
     "labels": _labels,
+    "canary.steps": _steps,
+    "canary.judges_latency": Cursor.boolean,
     "rollback.failure_action": _rollback_action,
     "task.restart.condition": _condition,
     "task.placement.constraints": _constraints,

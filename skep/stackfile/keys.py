@@ -148,6 +148,7 @@ SECTIONS = {
     path: _options(path)
     for path in (
         "deploy.update_config",
+        "deploy.update_config.x-canary",
         "deploy.rollback_config",
         "deploy.restart_policy",
         "deploy.placement",
@@ -227,7 +228,8 @@ EXTENSIONS = (
     SERVICE.extensions
     | HEALTHCHECK.extensions
     | VOLUME.extensions
-    | _set("x-healthy-deadline x-balance x-proxy-protocol x-previews x-release-watch")
+    | SECTIONS["deploy.update_config"].extensions
+    | _set("x-balance x-proxy-protocol x-previews x-release-watch")
 )
 
 

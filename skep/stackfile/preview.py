@@ -124,7 +124,7 @@ RenameFunction = Callable[[str, str], str]
 
 
 def _service(spec: ServiceSpec, name: str, rename: RenameFunction) -> ServiceSpec:
-    run = spec.task.run
+    run, test_host = spec.task.run, spec.canary.test_host
     run = replace(
         run,
         mounts=tuple(_mount(item, rename) for item in run.mounts),
@@ -141,6 +141,7 @@ def _service(spec: ServiceSpec, name: str, rename: RenameFunction) -> ServiceSpe
         ports=tuple(replace(port, published=None) for port in spec.ports),
         routes=tuple(replace(item, host=f"{name}.{item.host}") for item in spec.routes),
         labels=_labels(spec.labels, name),
+        canary=replace(spec.canary, test_host=test_host and f"{name}.{test_host}"),
     )
 
 

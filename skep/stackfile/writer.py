@@ -292,6 +292,9 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
     is_scaled = spec.mode.is_counted or spec.replicas != 1
     numbers = {"mode": word(spec.mode)} | ({"replicas": spec.replicas} if is_scaled else {})
     definition["deploy"] = {**numbers, **definition.get("deploy", {})}
+    if "x-canary" in (update := definition["deploy"].get("update_config", {})):
+        # On its own, that section selects the canary strategy.
+        update["x-strategy"] = word(spec.canary.strategy)
     if spec.has_members:
         definition["x-members"] = definition["x-members"] or True
         # Zero overrides the default of one member per node.

@@ -10,6 +10,7 @@ from skep.domain.base import NetworkId
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.states import TaskState, order
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import TaskSpec
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
@@ -111,7 +112,7 @@ def _check_attachments(view: View) -> Iterator[str]:
         if not is_placeable or task.is_terminal or spec is None:
             continue
         names = {use.network for use in spec.task.networks}
-        if spec.ports:
+        if spec.ports or routing_of(spec).ports:
             # Also in host mode, where it connects the node's namespace to those of its tasks.
             names.add("ingress")
         rows = (view.get(Network, attachment.network_id) for attachment in task.attachments)

@@ -230,6 +230,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "CreateService": _new_service,
         "UpdateService": _updated_service,
         "RollbackService": _by_ref(Service),
+        "PromoteService": _by_ref(Service),
+        "AbortService": _by_ref(Service),
         "RemoveService": _removed_service,
         "RunJob": _by_ref(Service),
         "StartOneOff": _by_ref(Service),

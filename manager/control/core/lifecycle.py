@@ -36,6 +36,8 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
     _, services = _select(tx, request)
     changed = []
     for service in services:
+        if service.is_awaiting_promotion:
+            raise _awaiting_promotion_error(service.name)
         if service.update is not None and service.update.state.is_active:
             raise failed_precondition(
                 f"service {service.name!r} is being updated; wait for the update to finish: skep "
@@ -54,6 +56,13 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
             tx.update(stopped)
             changed.append(stopped)
     return _respond(changed, services)
+
+
+def _awaiting_promotion_error(name: str) -> CallError:
+    return failed_precondition(
+        f"service {name!r} is awaiting promotion; first run 'skep service promote {name}' or "
+        f"'skep service abort {name}'"
+    )
 
 
 def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service]) -> None:
@@ -174,6 +183,8 @@ def _select(
     if stack.is_removing:
         raise failed_precondition(f"stack {stack.name!r} is being removed")
     if stack.update is not None and stack.update.state.is_active and not allow_update:
+        for name in stack.update.awaiting_promotion:
+            raise _awaiting_promotion_error(name)
         raise failed_precondition(
             f"stack {stack.name!r} is being updated; wait for the update to finish: skep stack "
             f"wait {stack.name}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from skep.domain.base import ServiceId, StackId, TaskId, replace
+from skep.domain.checks.canary import check_can_run_alongside
 from skep.domain.checks.service import check_service
 from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
 from skep.domain.messages.control import (
@@ -38,6 +39,9 @@ from skep.manager.resources.core.networks import check_network_refs
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services import revisions
+from skep.manager.services.authors import author_of
+from skep.manager.services.canary import abort
+from skep.manager.services.canary_status import select_track
 from skep.manager.services.oneoffs import runs_of
 from skep.manager.services.runs import (
     add_run,
@@ -161,7 +165,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
     """
     task = find(tx, Task, request.ref)
     service = tx.get(Service, task.service_id)
-    tasks = tx.tasks_of_service(task.service_id)
+    tasks = select_track(tx, task, tx.tasks_of_service(task.service_id))
     slot_tasks = sort_by_age(
         candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
     )
@@ -211,10 +215,11 @@ def change_service(
     """Store a new spec for a service.
 
     An identical spec changes nothing, except that it resumes a paused update. For a job,
-    `start_run` also starts a run.
+    `start_run` also starts a run. It is false for a rollback.
 
     Raises:
         CallError: The service is being removed, or the spec changes its mode.
+        Rejected: The spec cannot be released with its canary or blue-green strategy.
     """
     if service.is_removing:
         raise failed_precondition(f"service {service.name!r} is being removed")
@@ -224,7 +229,13 @@ def change_service(
             f"to '{spec.mode.value}'; remove the service and create it again",
             f"{field}.mode",
         )
-    return revisions.change(tx, service, spec, start_run=start_run)
+    changed = revisions.change(tx, service, spec, start_run=start_run, is_rollback=not start_run)
+    canary = changed.canary
+    if canary is not None and changed.revision != service.revision and canary.phase.keeps_stable:
+        stable = revisions.spec_of(tx, service.id, canary.stable_revision) or service.spec
+        tasks = (task for task in tx.tasks_of_service(service.id) if not task.is_terminal)
+        check_can_run_alongside(spec, stable, tasks, field)
+    return changed
 
 
 def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Service:
@@ -239,6 +250,9 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     if service.is_removing:
         raise failed_precondition(f"service {service.name!r} is being removed")
     number = request.revision
+    if number is None and service.canary is not None and service.canary.phase.keeps_stable:
+        # Otherwise, a stack update would go on to release the services that depend on this one.
+        return abort(tx, service, f"aborted by {author_of(tx)}")
     if number is None:
         number = find_previous_release(tx, service)
     if number is None:

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import (
+    AbortServiceRequest,
     DeployStackRequest,
     OverrideBudgetRequest,
     PauseJobRequest,
+    PromoteServiceRequest,
     RemoveRequest,
     RestartTaskRequest,
     RollbackServiceRequest,
@@ -26,6 +28,8 @@ from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.store.core.tables import View
 
 _BY_REFERENCE = (
+    AbortServiceRequest,
+    PromoteServiceRequest,
     OverrideBudgetRequest,
     RemoveRequest,
     RollbackServiceRequest,

@@ -18,6 +18,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import DOCKER
+from skep.manager.endpoints.core.canary import divide_traffic
 from skep.manager.endpoints.core.name_ranks import is_member, rank_tasks
 
 
@@ -63,6 +64,13 @@ def project_service(
             is_removing=True,
             budget_group=group,
         )
+    withheld, split = divide_traffic(service, placed, is_routed=bool(routing.ports))
+    unnamed: tuple[Endpoint, ...] = ()
+    if withheld:
+        # Without a name rank, a task is reachable only at its own address.
+        unnamed = tuple(_endpoint(t) for t in placed if t.id in withheld and t.attachments)
+        placed = [task for task in placed if task.id not in withheld]
+    others = tuple(_project_others(service, (t for t in placed if not is_serving(t)), context))
     # A task that was told to stop is not marked as lost when its node goes down.
     leader = find_leader(t for t in placed if t.node_id not in context.down_nodes)
     return ServiceEndpoints(
@@ -74,7 +82,8 @@ def project_service(
         exposed=service.spec.exposed,
         networks=on_networks,
         vips=service.vips,
-        others=tuple(_project_others(service, (t for t in placed if not is_serving(t)), context)),
+        others=others + unnamed,
+        split=split,
         router_labels=routing.labels,
         routed=routing.ports,
         stack=context.stack,

@@ -44,8 +44,11 @@ def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def allows_downgrade(spec: ServiceSpec) -> bool:
-    """Return whether a spec explicitly sets `failure_action: rollback`."""
-    return spec.update.failure_action is FailureAction.ROLLBACK
+    """Return whether a spec explicitly sets `failure_action: rollback`.
+
+    A canary or blue-green strategy implies it, because both versions use the data at the same time.
+    """
+    return spec.update.failure_action is FailureAction.ROLLBACK or spec.canary.is_enabled
 
 
 def may_downgrade_to(view: View, service: Service, target: Revision | None) -> bool:

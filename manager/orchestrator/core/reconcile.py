@@ -8,6 +8,8 @@ changes. Each pass:
 3. Restarts, moves or replaces tasks in all other slots.
 4. Defers the stops that would exceed the disruption budget (`disruptions`).
 
+During a canary or blue-green release, these steps run once for each revision (`canary`).
+
 No state is kept between passes. Step 3 depends on the slot's current task (see `slots`):
 
 - A running task is left alone, unless its node is lost or it must be evicted.
@@ -37,6 +39,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import UpdateOrder
+from skep.manager.orchestrator.core.canary import Track, advance_canary, split_tracks, stop_retired
 from skep.manager.orchestrator.core.desired_slots import (
     DesiredSlots,
     desired_slots,
@@ -109,8 +112,28 @@ def _reconcile(snapshot: Snapshot) -> Plan:
             if task.is_wanted:
                 plan.decide().set_desired(task, DesiredState.SHUTDOWN, "service stopped")
         return plan
+    if stop_retired(snapshot, plan):
+        return plan
+    canary = snapshot.service.canary
+    if canary is not None and canary.phase.keeps_stable:
+        return _reconcile_canary(snapshot, *split_tracks(snapshot, canary), plan)
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
-    desired = desired_slots(snapshot, slots)
+    return _reconcile_track(Track(snapshot, slots, desired_slots(snapshot, slots)), plan)
+
+
+def _reconcile_canary(snapshot: Snapshot, stable: Track, canary: Track, plan: Plan) -> Plan:
+    """Reconcile both revisions of a release. Only the stable one has a disruption budget."""
+    advance_canary(snapshot, canary, plan)
+    if plan.rollback_reason is None:
+        unlimited = dataclasses.replace(canary.snapshot, budget=lambda: None)
+        _reconcile_track(stable, plan)
+        _reconcile_track(dataclasses.replace(canary, snapshot=unlimited), plan)
+        plan.is_settled = False
+    return plan
+
+
+def _reconcile_track(track: Track, plan: Plan) -> Plan:
+    snapshot, slots, desired = track.snapshot, track.slots, track.desired
     retained = desired.retained
     _remove_surplus(slots, desired, plan)
     _create_missing(snapshot, desired, plan)

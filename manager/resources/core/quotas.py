@@ -151,6 +151,9 @@ def count_of(view: View, row: Object | None) -> Count:
             runs = () if row.job is None else row.job.active
             in_runs = sum(run.wanted for run in runs if not run.is_waiting)
             tasks = max(row.spec.replicas * times, in_runs, _replicas_after_rollback(view, row))
+            if row.canary is not None and row.canary.phase.keeps_stable:
+                # The last step is charged up front, because steps start without a quota check.
+                tasks += row.spec.canary.count_tasks(row.spec.replicas, -1)
             return Count(tasks=tasks, objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))

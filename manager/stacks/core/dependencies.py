@@ -99,6 +99,17 @@ class DependencyChecker:
         may_fail = change.is_retained or self.is_optional(change.name)
         return may_fail and bool(self._failure_reason(change, status))
 
+    def find_awaiting_promotion(self, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
+        """Return the services that await promotion, or () while other changes are in progress."""
+        names = []
+        for change in (item for item in changes if not item.is_waiting):
+            status = self.service(change.name)
+            if status is not None and status.service.is_awaiting_promotion:
+                names.append(change.name)
+            elif not self.is_done(change):
+                return ()
+        return tuple(names)
+
     def retained_failure(self, change: ServiceChange) -> str:
         """Return the failure reason of a service that was excluded from a rollback, or ""."""
         view = self.service(change.name)

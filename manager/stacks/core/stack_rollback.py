@@ -28,7 +28,9 @@ from skep.manager.store.core.transaction import Transaction
 
 def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: str) -> None:
     """Fail an update because of service `name`, and either pause it or roll it back."""
-    update = replace(update, failed=name, reason=reason, finished_at_ns=tx.now_ns)
+    update = replace(
+        update, failed=name, reason=reason, finished_at_ns=tx.now_ns, awaiting_promotion=()
+    )
     if update.revision != update.base_revision:
         record_failure(tx, stack, failure(update))
     spec = next((candidate for candidate in stack.spec.services if candidate.name == name), None)

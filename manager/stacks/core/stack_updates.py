@@ -271,6 +271,9 @@ def _continue_update(
     if all(map(checker.is_done, changes)):
         complete(tx, replace(stack, update=changed))
         return None
+    # A service that was just released may unblock a dependent service in the next step.
+    awaiting = checker.find_awaiting_promotion(changes) if changed == update else ()
+    changed = replace(changed, awaiting_promotion=awaiting)
     if changed != update:
         tx.update(replace(stack, update=changed))
     return checker.next_deadline_at_ns(changes)
@@ -285,7 +288,11 @@ def complete(tx: Transaction, stack: Stack) -> None:
         if service is not None and service.stack_id == stack.id:
             mark_removed(tx, service)
     update = replace(
-        update, state=UpdateState.COMPLETED, finished_at_ns=tx.now_ns, message="completed"
+        update,
+        state=UpdateState.COMPLETED,
+        finished_at_ns=tx.now_ns,
+        message="completed",
+        awaiting_promotion=(),
     )
     if stack.complete_revision != stack.revision:
         record_failure(tx, stack, "")  # An earlier attempt may have failed.

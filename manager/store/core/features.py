@@ -17,6 +17,7 @@ from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.canary import NO_CANARY
 from skep.errors import CallError, Code
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -48,6 +49,13 @@ def check_compatible(tx: Transaction) -> None:
     """Raise CallError if a manager of the previous level could not store these writes."""
     if any(_is_new(row) for _, row in tx.rows()):
         raise _not_upgraded_error("backups, restores, volume moves and notifications")
+    for _, row in tx.rows():
+        # A deploy writes all of its specs to the stack, including the ones that must wait.
+        specs = row.spec.services if type(row) is Stack else ()
+        if any(
+            spec.canary != NO_CANARY for spec in ((row.spec,) if type(row) is Service else specs)
+        ):
+            raise _not_upgraded_error("canary and blue-green releases")
 
 
 def require_upgraded(view: View, features: str) -> None:

@@ -10,7 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import TaskId
-from skep.domain.messages.endpoints import LEADER_PREFIX, MEMBERS_PREFIX, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    CANARY_PREFIX,
+    LEADER_PREFIX,
+    MEMBERS_PREFIX,
+    ServiceEndpoints,
+)
 from skep.netproxy.dns.core.zones import Record, key_of
 from skep.netproxy.network.core.task_names import Host
 
@@ -30,6 +35,14 @@ def build_member_records(
         for name in list_base_names(service, aliases)
         for prefix in addresses
     }
+
+
+def build_canary_records(
+    service: ServiceEndpoints, aliases: Iterable[str], addresses: tuple[str, ...]
+) -> dict[str, Record]:
+    """Return the records for `canary.<service>`, which exist only during a release."""
+    keys = (CANARY_PREFIX + name for name in list_base_names(service, aliases))
+    return {key: _fallback(key, addresses) for key in keys}
 
 
 def list_base_names(service: ServiceEndpoints, aliases: Iterable[str]) -> list[str]:

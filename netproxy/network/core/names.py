@@ -45,6 +45,7 @@ from skep.netproxy.dns.core.zones import (
     select_match,
 )
 from skep.netproxy.network.core.member_names import (
+    build_canary_records,
     build_member_records,
     list_base_names,
     merge_member_records,
@@ -325,6 +326,9 @@ def _names_of(
         alias_records.append(Record(name=alias, addresses=addresses, reverse=False))
         alias_records.append(Record(name=f"tasks.{alias}", addresses=tasks, reverse=False))
     members = build_member_records(service, aliases, hosts)
+    if service.split is not None:
+        canaries = (addressing.task(task, network_id) for task in service.canaries)
+        members |= build_canary_records(service, aliases, tuple(filter(None, canaries)))
     return _ServiceNames(own, merge(alias_records), titles, hosts, members, service.stack)
 
 

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
 import socket
 import ssl
 from collections import deque
@@ -25,6 +24,7 @@ from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.counters import RequestCounters
 from skep.netproxy.router.adapters.default_certificate import self_signed
+from skep.netproxy.router.adapters.file import RouterFile
 from skep.netproxy.router.core import headertimeout
 from skep.netproxy.router.core.services import (
     API_VERSION,
@@ -50,6 +50,8 @@ APPLY_TIMEOUT_S, FIRST_POLL_S, POLL_BACKOFF_FACTOR = 3.0, 0.002, 1.5
 OK = 200
 # How long to wait for a new router to load its certificates and start listening.
 START_TIMEOUT_S, START_POLL_S = 60.0, 0.05
+# How long a listing waits for the router to reload its file, which includes all certificates.
+FILE_TIMEOUT_S = 10.0
 # While services keep changing, a starting router may be several listings behind.
 RECENT_LISTINGS = 8
 # Delay before removing certificates. A router that exits is replaced within seconds.
@@ -73,6 +75,7 @@ class RouterServer:
         self._on_ready = on_ready
         self._is_router_node = False
         self._directory = directory
+        self._file = RouterFile(directory / ROUTER_FILE)
         self._addressing = addressing
         self._hosts = (host, LOOPBACK)
         self._snapshot = ClusterSnapshot()
@@ -96,10 +99,7 @@ class RouterServer:
         for name, text in headertimeout.FILES.items():
             (self._directory / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._directory / name).write_text(text)
-        certificates = self._directory / ROUTER_FILE
-        if not certificates.exists():
-            # Traefik exits if this file is missing.
-            _replace(certificates, certificates_file(()))
+        self._file.open()
         listening = unixsocket.bind(self._directory / ROUTER_SOCKET)
         self._servers.append(
             await asyncio.start_unix_server(
@@ -173,7 +173,9 @@ class RouterServer:
         self._is_router_node = files.is_here
         if not files.is_here:
             loop = asyncio.get_running_loop()
-            self._removal = loop.call_later(REMOVAL_DELAY_S, self._write, certificates_file(()))
+            self._removal = loop.call_later(
+                REMOVAL_DELAY_S, self._file.set_base, certificates_file(())
+            )
             return
         if (challenges := dict(files.challenges)) != self._challenges:
             self._challenges = challenges
@@ -182,15 +184,7 @@ class RouterServer:
         self._default = self._default or self_signed()
         certificates = ((cert.chain, cert.key) for cert in files.certificates)
         has_plugin = bool(files.ports)
-        self._write(certificates_file(certificates, self._default, has_plugin=has_plugin))
-
-    def _write(self, data: bytes) -> None:
-        path = self._directory / ROUTER_FILE
-        try:
-            if path.read_bytes() != data:
-                _replace(path, data)
-        except OSError as error:
-            log.error("router=%s certificates=unsaved why=%r", path, str(error))
+        self._file.set_base(certificates_file(certificates, self._default, has_plugin=has_plugin))
 
     def close(self) -> None:
         """Stop serving requests."""
@@ -233,7 +227,10 @@ class RouterServer:
                     async with asyncio.timeout(HOLD_S):
                         while not self._has_new_listing(last_sent) and not writer.is_closing():
                             await self._changed.wait()
-                last_sent = self._current().applied_path
+                listing = self._current()
+                last_sent = listing.applied_path
+                await self._load_parents(listing)
+                return listing.responses[name]
             return b"OK" if name == "/_ping" else self._current().responses.get(name)
 
         self._routers[reader] = writer
@@ -241,6 +238,16 @@ class RouterServer:
             await asyncio.gather(_serve(reader, writer, find), self._set_up(reader))
         finally:
             del self._routers[reader]
+
+    async def _load_parents(self, listing: Listing) -> None:
+        """Make the router load a listing's parents. A route to an unknown one responds with 404."""
+        if self._file.require_parents(listing.parents):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(FILE_TIMEOUT_S):
+                    while self._has_router():
+                        if await self._has_applied(self._file.applied_path):
+                            return
+                        await asyncio.sleep(START_POLL_S)
 
     async def _set_up(self, router: asyncio.StreamReader) -> None:
         # This comes first, because the requests of `_limit_headers` are held too.
@@ -293,15 +300,6 @@ class RouterServer:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         await _serve(reader, writer, self._challenge)
-
-
-def _replace(path: Path, data: bytes) -> None:
-    """Atomically replace a file that Traefik watches, making it readable only by its owner."""
-    temporary = path.with_suffix(".new")
-    temporary.unlink(missing_ok=True)
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(data)
-    temporary.rename(path)
 
 
 async def _serve(

@@ -9,16 +9,20 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from skep.domain.base import replace
 from skep.domain.claims import Claimant, resolve_claims
 from skep.domain.ingress import APPLIED_PATH, PING
-from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
+from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import HTTP, HTTPS, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
 from skep.netproxy.router.core import headertimeout
+from skep.netproxy.router.core.requests import Bucket
+from skep.netproxy.router.core.split import Splitter
 
 API_VERSION = "1.44"
 CHALLENGES = "/.well-known/acme-challenge/"
@@ -58,6 +62,10 @@ class Listing(NamedTuple):
     digest: str = ""
     number: int = 0
     """Sequence number, needed because the same configuration may recur."""
+    parents: frozenset[str] = frozenset()
+    """The weighted services that the router's file must define first."""
+    buckets: Mapping[str, Bucket] = {}
+    """The buckets of all split services, by Traefik service name."""
 
     @property
     def applied_path(self) -> str:
@@ -80,10 +88,23 @@ def build_listing(
     """
     listed = []
     targets = tuple(targets)
-    labels_of = resolve_claims([_claimant(service) for service, _ in targets])
-    for service, addresses in targets:
+    labels_of = resolve_claims([_claimant(target.service) for target in targets])
+    splitters = {
+        service.name: Splitter(service.service_id, dict(labels_of[service.name]))
+        for service, _, _ in targets
+        if service.split is not None and service.routed
+        if any(label.startswith(_ROUTERS) for label, _ in labels_of[service.name])
+    }
+    buckets: dict[str, Bucket] = {}
+    for target in targets:
+        service, addresses, _ = target
         labels = dict(labels_of[service.name])
-        if service.routed and any(label.startswith(_ROUTERS) for label in labels):
+        for name, splitter in splitters.items():
+            labels = splitter.route(labels, is_own=name == service.name)
+        if service.split is not None and service.name in splitters:
+            buckets.update(splitters[service.name].list_buckets(service.split))
+            listed += _split_service(target, labels, splitters[service.name], own_ports.closed)
+        elif service.routed and any(label.startswith(_ROUTERS) for label in labels):
             if len(addresses) > 1:
                 labels |= _retries(labels)
             elif not addresses:
@@ -98,7 +119,7 @@ def build_listing(
             middlewares[f"{_SERVICES}{service.service_id}{_PORT}"] = str(own_ports.closed)
             listed.append(_service(service.service_id, service.name, middlewares, LOOPBACK))
     builtin = _builtin_labels(own_ports.responder, sorted(challenges))
-    digest = hashlib.sha256(_encoded([listed, builtin])).hexdigest()[:16]
+    digest = hashlib.sha256(_encoded([listed, builtin, buckets])).hexdigest()[:16]
     if digest == before.digest:
         return before
     result = Listing({}, frozenset(entry["ID"] for entry in listed), digest, before.number + 1)
@@ -109,7 +130,26 @@ def build_listing(
         "/services": _encoded(listed),
         "/networks": _encoded([{"Id": _NETWORK, "Name": _NETWORK, "Scope": "swarm"}]),
     }
-    return result._replace(responses=responses)
+    parents = frozenset(parent for splitter in splitters.values() for parent in splitter.parents)
+    return result._replace(responses=responses, parents=parents, buckets=buckets)
+
+
+def _split_service(
+    target: Target, labels: dict[str, str], splitter: Splitter, closed_port: int
+) -> Iterator[dict[str, Any]]:
+    """Yield the entries of a service that has two revisions."""
+    service, stable, canaries = target
+    buckets = () if service.split is None else service.split.buckets
+    if len(stable) + len(canaries) > 1:
+        labels = labels | _retries(labels)
+    tracks = [(True, canaries), (False, stable)] if len(buckets) < BUCKETS else [(True, canaries)]
+    for is_canary, addresses in tracks:
+        own = splitter.label_task(labels, buckets, is_canary=is_canary)
+        if not addresses:
+            addresses, own = (LOOPBACK,), own | _ports(own, closed_port)
+        # A change of IDs makes netproxy wait for the router before it acknowledges a new share.
+        prefix = f"{service.service_id}-{'canary' if is_canary else 'stable'}-{len(buckets)}"
+        yield from (_service(prefix, service.name, own, address) for address in addresses)
 
 
 def _claimant(service: ServiceEndpoints) -> Claimant:
@@ -219,6 +259,8 @@ class Target(NamedTuple):
 
     service: ServiceEndpoints
     addresses: tuple[str, ...] = ()
+    canaries: tuple[str, ...] = ()
+    """During a release, the tasks of the new revision. They are not included in `addresses`."""
 
 
 def has_routes(snapshot: ClusterSnapshot, *, is_router_node: bool) -> bool:
@@ -238,11 +280,26 @@ def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Targe
     Task addresses are given as seen from this node.
     """
     ingress = [network for network in snapshot.networks.values() if network.is_ingress]
+
+    def locate(endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
+        addresses = (
+            addressing.task(endpoint, network.network_id)
+            for network in ingress
+            for endpoint in select_backends(endpoints, network, snapshot.avoided)
+        )
+        return tuple(filter(None, addresses))
+
     for service in snapshot.services.values():
-        if service.router_labels:
-            addresses = (
-                addressing.task(endpoint, network.network_id)
-                for network in ingress
-                for endpoint in select_backends(service.endpoints, network, snapshot.avoided)
-            )
-            yield Target(service, tuple(filter(None, addresses)))
+        if not service.router_labels:
+            continue
+        addresses = locate(service.endpoints)
+        if service.split is None:
+            yield Target(service, addresses)
+            continue
+        new = frozenset(service.split.task_ids)
+        stable = locate([task for task in service.endpoints if task.task_id not in new])
+        canaries = locate(service.canaries)
+        if set(canaries).isdisjoint(addresses):
+            # This node cannot reach the canary, or the canary has no share.
+            service = replace(service, split=replace(service.split, buckets=()))
+        yield Target(service, stable, canaries)

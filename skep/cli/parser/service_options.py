@@ -54,6 +54,17 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     update_failure_action: str | None
     update_order: str | None
     update_healthy_deadline: str | None
+    update_strategy: str | None
+    canary_promote: str | None
+    canary_share: str | None
+    canary_steps: str | None
+    canary_test_host: str | None
+    canary_keep_old: str | None
+    canary_latency: str | None
+    canary_warmup: str | None
+    canary_min_requests: str | None
+    canary_timeout: str | None
+    canary_on_low_traffic: str | None
     rollback_parallelism: str | None
     rollback_delay: str | None
     rollback_monitor: str | None

@@ -220,6 +220,7 @@ def _shared_edit(options: ServiceSpecOptions) -> Edit:
         run = _with_log(spec.task, options.log_driver, options.log_opt)
         container = _with_capabilities(run.container, options.cap_add, options.cap_drop)
         spec = with_value(spec, "task.run", replace(run, container=container))
+        _check_strategy(spec, dict(specified))
         _check_endpoint_mode(spec)
         if not spec.mode.is_counted and options.replicas is not None:
             raise Failure(f"--replicas: {NO_REPLICAS}", Exit.USAGE)
@@ -252,6 +253,14 @@ def _specified_fields(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
             (option.field, value_at(DEFAULT_SPEC, option.field) if value is None else value)
         )
     return fields
+
+
+def _check_strategy(spec: ServiceSpec, specified: dict[str, Any]) -> None:
+    """Reject canary flags that would have no effect, because the release would reach all users."""
+    if spec.canary.is_enabled or "canary.strategy" in specified:
+        return
+    if any(field.startswith("canary.") for field in specified):
+        raise Failure("--canary-* flags require --update-strategy canary or blue-green", Exit.USAGE)
 
 
 def _check_endpoint_mode(spec: ServiceSpec) -> None:

@@ -12,6 +12,7 @@ from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks.autoscale import check_autoscale
 from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
+from skep.domain.checks.canary import check_canary
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.health import check_health_checks
 from skep.domain.checks.hooks import check_hooks
@@ -157,6 +158,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
         raise invalid_field(
             field, f"spec is too large: {size} bytes, the limit is {SPEC_LIMIT_BYTES}"
         )
+    check_canary(spec, field)
 
 
 def _check_engine(task: TaskSpec, field: str) -> None:

@@ -238,6 +238,24 @@ class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
     stack: str = ""
 
 
+class PromoteServiceRequest(Struct, frozen=True, kw_only=True):
+    """Promotes a service's canary or blue-green release."""
+
+    request_id: str
+    ref: str
+    revision: int | None = None
+    """If set, the call fails unless this is the revision being released."""
+
+
+class AbortServiceRequest(Struct, frozen=True, kw_only=True):
+    """Aborts a service's canary or blue-green release."""
+
+    request_id: str
+    ref: str
+    revision: int | None = None
+    """If set, the call fails unless this is the revision being released."""
+
+
 class RollbackServiceRequest(Struct, frozen=True, kw_only=True):
     """Restores the spec of an earlier revision.
 

@@ -37,6 +37,8 @@ SERVICE_PORTS = "skep.service-ports"
 # Prefixes of a service's name in DNS, for all of its running tasks and for its leader.
 MEMBERS_PREFIX = "members."
 LEADER_PREFIX = "leader."
+CANARY_PREFIX = "canary."
+"""The prefix for the new revision's tasks during a canary or blue-green release."""
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
@@ -69,6 +71,18 @@ class NetworkAttachment(Struct, frozen=True, kw_only=True):
 
     network_id: NetworkId
     aliases: tuple[str, ...] = ()
+
+
+class TrafficSplit(Struct, frozen=True, kw_only=True):
+    """The division of a service's HTTP requests during a canary or blue-green release."""
+
+    revision: int
+    """The task revision of the canary."""
+    stable_revision: int
+    task_ids: tuple[TaskId, ...] = ()
+    """The canary's healthy tasks. While it has no share, they are among the service's `others`."""
+    buckets: tuple[int, ...] = ()
+    """The canary's buckets. The service's remaining `endpoints` serve all other buckets."""
 
 
 class ServiceEndpoints(Struct, frozen=True, kw_only=True):
@@ -105,6 +119,14 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """Whether the service is being removed. Only the names of its remaining tasks resolve."""
     budget_group: str = ""
     """The disruption budget group that the service shares with other services of its stack."""
+    split: TrafficSplit | None = None
+    """Set during a canary or blue-green release."""
+
+    @property
+    def canaries(self) -> tuple[Endpoint, ...]:
+        """The healthy tasks of the new revision in a canary or blue-green release."""
+        task_ids = frozenset(() if self.split is None else self.split.task_ids)
+        return tuple(task for task in (*self.endpoints, *self.others) if task.task_id in task_ids)
 
     @property
     def reachable(self) -> tuple[Endpoint, ...]:

@@ -35,6 +35,11 @@ CONTAINED = frozenset[str]().union(
         disruption_budget.* backup.* autoscale.*""",
     ),
     _paths(
+        "services.canary.",
+        """strategy promote share steps.* keep_old_ns judges_latency warmup_ns min_requests
+        timeout_ns on_low_traffic""",
+    ),
+    _paths(
         "services.ports.",
         "target protocol balance name mode proxy_protocol accepts_proxy_protocol host_ip "
         "app_protocol",
@@ -74,7 +79,7 @@ still need an allowance."""
 CHECKED = frozenset[str]().union(
     _paths("", "name preview_allow configs.name secrets.name secrets.labels"),
     _paths("networks.", "name subnet gateway labels"),
-    _paths("services.", "name labels ports.published routes.host schedule.*"),
+    _paths("services.", "name labels ports.published routes.host canary.test_host schedule.*"),
     _paths("services.task.", "engine reservations.* networks.network networks.aliases"),
     _paths("services.task.", "networks.address"),
     _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options"),

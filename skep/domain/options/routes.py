@@ -44,6 +44,7 @@ def _write_routes(routes: tuple[HttpRoute, ...]) -> object:
     return maps[0] if len(maps) == 1 else maps
 
 
+HOST = Type(parse=_host, problem=_host_problem)
 _PORT = Type(
     parse=values.port,
     problem=lambda value: (
@@ -53,9 +54,7 @@ _PORT = Type(
 ROUTES: Type = items(
     HttpRoute,
     (
-        Option("host", Type(parse=_host, problem=_host_problem), "host")
-        .with_flag("host")
-        .allow_deployers(),
+        Option("host", HOST, "host").with_flag("host").allow_deployers(),
         Option("path", Type(problem=_path_problem), "path").with_flag("path").allow_deployers(),
         Option("port", _PORT, "port").with_flag("port").allow_deployers(),
         Option("tls", choice(*RouteTls), "tls").with_flag("tls").allow_deployers(),

@@ -20,6 +20,7 @@ from skep.domain.options import confinement
 from skep.domain.options.autoscale import AUTOSCALE, AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP, BACKUP_DEFAULTS
 from skep.domain.options.budgets import BUDGET
+from skep.domain.options.canary import CANARY
 from skep.domain.options.container import CONTAINER
 from skep.domain.options.containertypes import NAME
 from skep.domain.options.health import HEALTH, READY, READY_DEFAULTS
@@ -363,6 +364,7 @@ SERVICE = (
     *_policy(
         "update", "rollback if the order defaults to start-first, otherwise pause", *FailureAction
     ),
+    *CANARY,
     # A failed rollback has nothing to roll back to.
     *_policy("rollback", "pause", FailureAction.PAUSE, FailureAction.CONTINUE),
     *within("task.restart", "deploy.restart_policy.", "TaskTemplate.RestartPolicy.", _RESTART),

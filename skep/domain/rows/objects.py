@@ -31,6 +31,7 @@ from skep.domain.base import (
 )
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
+from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause
@@ -236,6 +237,30 @@ class Service(Object, frozen=True, kw_only=True):
             and update.state is UpdateState.COMPLETED
             and update.revision == self.revision
             and not update.is_superseded
+        )
+
+    @property
+    def canary(self) -> CanaryStatus | None:
+        """The canary or blue-green release in progress, if any."""
+        update = self.update
+        if update is None or update.canary is None or not update.state.is_on_trial:
+            return None
+        return None if update.canary.phase is CanaryPhase.ABORTED else update.canary
+
+    def is_canary_task(self, task: Task) -> bool:
+        """Return whether a task runs alongside its slot's stable task, instead of replacing it."""
+        canary = self.canary
+        return canary is not None and canary.phase.keeps_stable and task.revision == canary.revision
+
+    @property
+    def is_awaiting_promotion(self) -> bool:
+        """Whether a release is ready, and continues only when a user promotes or aborts it."""
+        canary, policy = self.canary, self.spec.canary
+        return (
+            canary is not None
+            and canary.phase is CanaryPhase.RUNNING
+            and canary.share == policy.share_at(canary.step)
+            and (canary.is_held or not policy.is_automatic)
         )
 
     @property

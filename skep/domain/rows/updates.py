@@ -7,6 +7,7 @@ import enum
 import msgspec
 
 from skep.domain.base import Struct
+from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.problems import Cause
 from skep.domain.spec.service import ServiceSpec, UpdatePolicy
 
@@ -86,6 +87,12 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     is_superseded: bool = False
     """Whether a user has scaled the service since the update completed or the rollback started. The
     outcome then says nothing about the latest change.
+    """
+    canary: CanaryStatus | None = None
+    """Set for a canary or blue-green release, and for the rollback that aborts it."""
+    retired_revisions: tuple[int, ...] = ()
+    """Task revisions left over from an abandoned canary or blue-green release. Their tasks receive
+    no traffic, and are all stopped at once.
     """
 
     @property
@@ -171,3 +178,5 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """The user on whose behalf the remaining steps run, such as "deployer anna"."""
     restorable: tuple[str, ...] = ()
     """The `removed` services that a rollback can recreate from a previously running spec."""
+    awaiting_promotion: tuple[str, ...] = ()
+    """If the update cannot continue until a user promotes services, their names."""

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from skep.domain.base import Pairs, Struct, pairs
+from skep.domain.spec.rules import alternatives, rule_of
 from skep.domain.spec.service import ExposedPort, HttpRoute, Port, Protocol, RouteTls, ServiceSpec
 
 # The router's entry points, on ports 80 and 443.
@@ -23,6 +24,8 @@ _HTTPS_NAMES = frozenset(("websecure", "https", "web-secure", "web-secured", "se
 # A built-in middleware of the router that redirects to HTTPS.
 TO_HTTPS = "skep-to-https"
 DEFAULT_PORT = 80
+TEST_ROUTER_SUFFIX = "-skep-test"
+"""Ends the names of the routers for `CanaryPolicy.test_host`."""
 # The routing of a service is computed on every task change.
 _CACHE_SIZE = 4096
 
@@ -66,15 +69,19 @@ def routing_of(spec: ServiceSpec) -> Routing:
     labels = tuple(pair for pair in spec.labels if pair[0].lower().startswith(LABEL_PREFIX))
     if not (labels or spec.routes):
         return NO_ROUTING
-    return _routing(spec.name, labels, spec.routes, default_port(spec))
+    return _routing(spec.name, labels, spec.routes, default_port(spec), spec.canary.test_host)
 
 
 @functools.lru_cache(_CACHE_SIZE)
-def _routing(name: str, labels: Pairs, routes: tuple[HttpRoute, ...], port: int) -> Routing:
+def _routing(
+    name: str, labels: Pairs, routes: tuple[HttpRoute, ...], port: int, test_host: str
+) -> Routing:
     reader = _RoutingBuilder(name, port)
     reader.read(labels)
     for number, route in enumerate(routes):
         reader.add(number, route)
+    if test_host:
+        reader.add_test_host(test_host, routes[0].host if routes else "")
     return reader.result()
 
 
@@ -166,6 +173,28 @@ class _RoutingBuilder:
             self._routers[f"{name}-tls"] = secured
             plain.fields["middlewares"] = TO_HTTPS
         self._services[name] = {_PORT: str(route.port or self._port)}
+
+    def add_test_host(self, test_host: str, host: str) -> None:
+        """Serve `test_host` with copies of the routers for `host`, by default the first host.
+
+        The copies keep their middlewares and priorities, so that protected paths stay protected.
+        """
+        rules = {name: router.fields.get("rule", "") for name, router in self._routers.items()}
+        keys = (key for rule in rules.values() for option in alternatives(rule) for key in option)
+        first = next((key for key in keys if key.startswith("Host(")), "Host()")
+        original = f"Host(`{host}`)" if host else first
+        for name, rule in rules.items():
+            options = [option for option in alternatives(rule) if original in option]
+            if not options:
+                continue
+            router, copy = self._routers[name], _Router()
+            copy.fields = {k: v for k, v in router.fields.items() if not k.startswith("tls")}
+            copy.fields["rule"] = rule_of(o | {original: f"Host(`{test_host}`)"} for o in options)
+            if copy.fields.get("priority", "0") == "0":
+                copy.fields["priority"] = str(len(rule))  # Traefik's default.
+            if router.has_tls:
+                copy.fields["tls"] = "true"
+            self._routers[f"{name}{TEST_ROUTER_SUFFIX}"] = copy
 
     def result(self) -> Routing:
         """Return the routing, omitting routers for internal Traefik services such as the

@@ -11,6 +11,7 @@ import enum
 from skep.domain.base import SECOND_NS, Pairs, Struct, replace
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.backups import BackupSpec
+from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
@@ -446,6 +447,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     backup: BackupSpec | None = None
     autoscale: AutoscaleSpec | None = None
     """If set, the leader adjusts `replicas`, and deploys and rollbacks preserve it."""
+    canary: CanaryPolicy = NO_CANARY
+    """The update strategy, and the settings of canary and blue-green releases."""
 
     @property
     def restart(self) -> RestartPolicy:

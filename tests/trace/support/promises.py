@@ -18,6 +18,7 @@ from skep.domain.rows.states import (
 from skep.domain.spec.service import PortMode
 from skep.manager.orchestrator.core.snapshot import STOP_MARGIN_NS
 from skep.manager.store.core.command import Change
+from tests.support.canary import track_of
 from tests.support.networks import task_spec, violations
 from tests.support.reservations import reserved
 from tests.trace.support.instant import InstantStore
@@ -42,11 +43,12 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
     """Check the invariants. `lost` contains the tasks that were ever on a lost node."""
     tables = store.database.tables
     tables.check_invariants()
-    desired: dict[tuple[ServiceId, int, int], list[Task]] = {}
+    desired: dict[tuple[ServiceId, int, int, int], list[Task]] = {}
     addresses: dict[str, TaskId] = {}
     for task in tables.all(Task):
         if task.is_wanted:
-            desired.setdefault((task.service_id, task.run, task.slot), []).append(task)
+            key = (task.service_id, task.run, task.slot, track_of(tables, task))
+            desired.setdefault(key, []).append(task)
         if task.address and not task.is_terminal:
             assert addresses.setdefault(task.address, task.id) == task.id, task.address
         assert (
@@ -92,6 +94,7 @@ def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
             may_run = not other.is_terminal and node is not None and node.state != NodeState.DOWN
             is_stopping = other.desired_state is DesiredState.SHUTDOWN
             is_blocking = other.slot == new.slot and is_stopping and may_run
+            is_blocking = is_blocking and track_of(tables, other) == track_of(tables, new)
             assert not is_blocking, f"{new.name} was started before {other} stopped"
 
 

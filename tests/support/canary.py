@@ -1,0 +1,16 @@
+"""Lets the invariants about a slot apply to each revision of a canary or blue-green release."""
+
+from __future__ import annotations
+
+from skep.domain.rows.objects import Service, Task
+from skep.manager.store.core.tables import View
+
+
+def track_of(view: View, task: Task) -> int:
+    """Return the revision of a canary or retired task, and 0 for any other task."""
+    service = view.get(Service, task.service_id)
+    status = None if service is None else service.update
+    if status is None:
+        return 0
+    is_canary = status.canary is not None and task.revision == status.canary.revision
+    return task.revision if is_canary or task.revision in status.retired_revisions else 0

@@ -1,0 +1,321 @@
+"""Traces of canary and blue-green releases: which tasks run, and which of them get traffic."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest
+from skep.domain.messages.endpoints import ServiceEndpoints, is_serving
+from skep.domain.rows.canary import CanaryPhase
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, UpdateStrategy
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import HttpRoute, Placement, Port, Resources, ServiceSpec, StackSpec
+from skep.errors import CallError, Rejected
+from skep.manager.control.core.canary import abort_service, promote_service
+from skep.manager.endpoints.core.projection import project_service
+from skep.manager.resources.core.quotas import count_of
+from skep.manager.services import canary
+from tests.trace.support.stage import Stage
+from tests.trace.test_stack_order import after, service
+
+MANUAL = CanaryPolicy(strategy=UpdateStrategy.CANARY, share=25)
+BLUE_GREEN = CanaryPolicy(strategy=UpdateStrategy.BLUE_GREEN)
+both_strategies = pytest.mark.parametrize("policy", [MANUAL, BLUE_GREEN], ids=["canary", "blue"])
+
+
+def web(release: int, policy: CanaryPolicy = MANUAL, **changes: Any) -> ServiceSpec:
+    defaults = {"replicas": 4, "routes": (HttpRoute(host="shop.example.org"),)}
+    return service("web", release, canary=policy, **defaults | changes)
+
+
+def cluster() -> Stage:
+    stage = Stage()
+    for name in ("w1", "w2", "w3"):
+        stage.register(name)
+    return stage
+
+
+def releasing(policy: CanaryPolicy = MANUAL, **changes: Any) -> Stage:
+    """Return a cluster in which revision 2 runs alongside revision 1."""
+    stage = cluster()
+    stage.create(web(1, policy, **changes))
+    stage.run()
+    stage.update(web(2, policy, **changes))
+    stage.run()
+    return stage
+
+
+def wait(stage: Stage, seconds: float = 60) -> None:
+    for _ in range(6):
+        stage.run()
+        stage.advance(seconds / 6)
+    stage.run()
+
+
+def promote(stage: Stage, revision: int | None = None) -> None:
+    request = PromoteServiceRequest(request_id="r", ref="web", revision=revision)
+    stage.store.commit(lambda tx: promote_service(tx, request))
+
+
+def abort(stage: Stage) -> None:
+    stage.store.commit(lambda tx: abort_service(tx, AbortServiceRequest(request_id="r", ref="web")))
+
+
+def status(stage: Stage) -> UpdateStatus:
+    update = stage.service().update
+    assert update is not None
+    return update
+
+
+def healthy(stage: Stage, revision: int) -> list[Task]:
+    return [task for task in stage.tasks() if task.revision == revision and is_serving(task)]
+
+
+def running(stage: Stage) -> list[int]:
+    return sorted(task.revision for task in stage.tasks() if is_serving(task))
+
+
+def project(stage: Stage) -> ServiceEndpoints:
+    projected = project_service(stage.service(), stage.tasks(), ())
+    assert projected is not None
+    return projected
+
+
+def exposed(stage: Stage) -> list[int]:
+    """Return the revisions of the tasks that the service's name and ports lead to."""
+    ids = {endpoint.task_id for endpoint in project(stage).reachable}
+    return sorted(task.revision for task in stage.tasks() if task.id in ids)
+
+
+def buckets(stage: Stage) -> set[int]:
+    split = project(stage).split
+    return set(() if split is None else split.buckets)
+
+
+def test_canary_waits_for_promotion_and_then_only_gains_clients() -> None:
+    stage = releasing()
+    stage.lead()
+    wait(stage, 7200)
+    assert stage.service().is_awaiting_promotion
+    assert (exposed(stage), len(buckets(stage))) == ([1, 1, 1, 1, 2], 5)
+    assert count_of(stage.store.tables, stage.service()).tasks == 5
+    (first,), before = healthy(stage, 2), buckets(stage)
+    promote(stage)
+    while stage.settle() or stage.work():
+        assert before <= buckets(stage)
+        assert len(exposed(stage)) >= 4
+        before = buckets(stage)
+    wait(stage)
+    assert (status(stage).state, running(stage)) == (UpdateState.COMPLETED, [2, 2, 2, 2])
+    assert first in healthy(stage, 2)
+
+
+def test_blue_green_switches_at_once_and_keeps_the_old_tasks_for_a_while() -> None:
+    stage = releasing(BLUE_GREEN)
+    assert (exposed(stage), len(healthy(stage, 2))) == ([1, 1, 1, 1], 4)
+    assert not any(task.name_rank for task in project(stage).others)
+    promote(stage)
+    assert (exposed(stage), len(buckets(stage))) == ([2, 2, 2, 2], 20)
+    wait(stage, 25)
+    assert len(healthy(stage, 1)) == 4
+    wait(stage, 10)
+    assert (status(stage).state, running(stage)) == (UpdateState.COMPLETED, [2, 2, 2, 2])
+
+
+def test_blue_green_gets_no_traffic_even_if_no_stable_task_is_left() -> None:
+    stage = releasing(BLUE_GREEN, replicas=1)
+    stage.report(healthy(stage, 1)[0], TaskState.FAILED)
+    stage.run()
+    assert (exposed(stage), buckets(stage)) == ([], set())
+
+
+@pytest.mark.parametrize("case", ["canary", "blue-green", "switched", "rollback"])
+def test_abort_moves_all_traffic_in_one_commit_and_replaces_no_stable_task(case: str) -> None:
+    stage = releasing(MANUAL if case == "canary" else BLUE_GREEN)
+    stable = healthy(stage, 1)
+    if case == "switched":
+        promote(stage)
+        stage.run()
+    if case == "rollback":
+        stage.roll_back("web")
+    else:
+        abort(stage)
+    assert (exposed(stage), buckets(stage)) == ([1, 1, 1, 1], set())
+    stage.run()
+    assert (healthy(stage, 1), healthy(stage, 2)) == (stable, [])
+    assert stage.service().is_rolled_back
+    with pytest.raises(CallError, match="ended with: aborted by"):
+        promote(stage)
+
+
+def test_crash_rolls_back_and_the_same_revision_can_be_tried_again() -> None:
+    stage = releasing()
+    wait(stage, 600)
+    stage.report(healthy(stage, 2)[0], TaskState.FAILED, "exit 3")
+    assert buckets(stage) == set()
+    stage.run()
+    assert stage.service().is_rolled_back
+    assert "of the new revision failed: exit 3" in status(stage).reason
+    wait(stage)
+    stage.update(web(2))
+    stage.run()
+    promote(stage)
+    wait(stage)
+    assert running(stage) == [2, 2, 2, 2]
+
+
+@both_strategies
+@pytest.mark.parametrize("fault", ["crash", "drain", "loss", "restart"])
+@pytest.mark.parametrize("is_promoted", [True, False])
+def test_tasks_are_replaced_by_their_own_revision(
+    policy: CanaryPolicy, fault: str, is_promoted: bool
+) -> None:
+    stage = releasing(policy)
+    wait(stage)
+    before, old, new = running(stage), healthy(stage, 1)[0], healthy(stage, 2)[0]
+    for task in (old, new):
+        if fault == "drain":
+            stage.set_availability(str(task.node_id), Availability.DRAIN)
+        elif fault == "loss":
+            stage.kill_node(str(task.node_id))
+        elif fault == "crash" and task is old:
+            stage.report(task, TaskState.FAILED)
+        else:
+            stage.restart_task(task.id)
+    wait(stage)
+    assert (running(stage), stage.service().is_awaiting_promotion) == (before, True)
+    assert {old.id, new.id}.isdisjoint(task.id for task in stage.tasks() if is_serving(task))
+    if is_promoted:
+        promote(stage)
+    else:
+        abort(stage)
+    wait(stage)
+    assert running(stage) == [2 if is_promoted else 1] * 4
+    assert not status(stage).state.is_active
+
+
+def test_scaling_applies_to_both_revisions_and_survives_an_abort() -> None:
+    stage = releasing()
+    first = healthy(stage, 2)[0]
+    for replicas, canaries in ((8, 2), (2, 1)):
+        stage.update(web(2, replicas=replicas))
+        wait(stage)
+        assert running(stage) == [1] * replicas + [2] * canaries
+        assert first in healthy(stage, 2)
+    abort(stage)
+    wait(stage)
+    assert running(stage) == [1, 1]
+
+
+def test_share_grows_only_once_its_tasks_are_healthy() -> None:
+    stage = releasing(CanaryPolicy(strategy=UpdateStrategy.CANARY))
+    stage.store.commit(lambda tx: canary.start_step(tx, stage.service(), 2))
+    stage.settle()
+    assert len(buckets(stage)) == 2
+    stage.run()
+    assert (len(buckets(stage)), len(healthy(stage, 2))) == (10, 2)
+
+
+@pytest.mark.parametrize(
+    ("share", "expected"), [(0, [1, 1, 1, 1]), (25, [1, 1, 1, 2]), (75, [1, 2, 2, 2])]
+)
+def test_share_without_routes_follows_the_task_count(share: int, expected: list[int]) -> None:
+    stage = releasing(replace(MANUAL, share=share), routes=(), ports=(Port(target=80),))
+    assert (exposed(stage), len(healthy(stage, 1))) == (expected, 4)
+
+
+@both_strategies
+def test_another_deploy_replaces_the_canary(policy: CanaryPolicy) -> None:
+    stage = releasing(policy)
+    stage.update(web(3, policy))
+    assert exposed(stage) == [1, 1, 1, 1]
+    with pytest.raises(CallError, match="not ready yet"):
+        promote(stage)
+    wait(stage)
+    assert set(running(stage)) == {1, 3}
+    with pytest.raises(CallError, match="releasing revision 3, not 2"):
+        promote(stage, 2)
+    promote(stage, 3)
+    wait(stage)
+    stage.roll_back("web")
+    wait(stage)
+    assert running(stage) == [1, 1, 1, 1]
+
+
+def test_deploy_after_the_switch_keeps_the_promoted_revision_live() -> None:
+    stage = releasing(BLUE_GREEN)
+    promote(stage)
+    stage.update(web(3, BLUE_GREEN))
+    assert exposed(stage) == [2, 2, 2, 2]
+    wait(stage)
+    abort(stage)
+    wait(stage)
+    assert running(stage) == [2, 2, 2, 2]
+
+
+def test_restart_of_the_stable_spec_needs_no_promotion() -> None:
+    stage = releasing()
+    stage.update(web(1, force_update=1))
+    wait(stage)
+    assert (status(stage).state, running(stage)) == (UpdateState.COMPLETED, [3, 3, 3, 3])
+
+
+def test_canary_without_capacity_is_rolled_back_and_evicts_nothing() -> None:
+    stage = releasing(replicas=3, reservations=Resources(cpu_nano=6 * SECOND_NS))
+    stable = healthy(stage, 1)
+    wait(stage, 400)
+    assert "did not become healthy within 300 s (no suitable node" in status(stage).reason
+    assert (healthy(stage, 1), len(stable)) == (stable, 3)
+
+
+def test_automatic_blue_green_with_one_replica_per_node() -> None:
+    policy = replace(BLUE_GREEN, promote=CanaryPromotion.AUTO)
+    stage = releasing(policy, replicas=3, placement=Placement(max_replicas_per_node=1))
+    wait(stage)
+    result = status(stage).canary
+    assert result is not None
+    assert (result.phase, running(stage)) == (CanaryPhase.PROMOTED, [2, 2, 2])
+    assert "only health was judged" in result.verdict
+
+
+def test_port_change_that_would_cut_off_the_stable_tasks_is_rejected() -> None:
+    stage = releasing()
+    with pytest.raises(Rejected, match="changes the target port from 80 to 81"):
+        stage.update(web(3, routes=(HttpRoute(host="shop.example.org", port=81),)))
+
+
+def shop(release: int) -> StackSpec:
+    services = (service("api", release), web(release), service("front", release))
+    order = (after("front", "web", Condition.STARTED), after("web", "api", Condition.HEALTHY))
+    return StackSpec(name="shop", services=services, dependencies=order)
+
+
+@pytest.mark.parametrize("is_promoted", [True, False])
+def test_stack_waits_for_the_decision_and_follows_it(is_promoted: bool) -> None:
+    def releases() -> list[int]:
+        return [stage.service(name).task_revision for name in ("api", "web", "front")]
+
+    stage = cluster()
+    for release in (1, 2):
+        stage.deploy(shop(release))
+        wait(stage, 7200)
+    update = stage.stack().update
+    assert update is not None
+    assert (update.awaiting_promotion, releases()) == (("web",), [2, 2, 1])
+    if is_promoted:
+        promote(stage)
+        wait(stage)
+        assert (releases(), stage.stack().complete_revision) == ([2, 2, 2], 2)
+        assert stage.stack().active_watch is not None
+        stage.deploy(shop(1), is_rollback=True)
+    else:
+        abort(stage)
+    wait(stage)
+    assert (releases(), running(stage)) == ([1, 1, 1], [1, 1, 1, 1])

@@ -1,0 +1,86 @@
+"""Tests for the traffic split of canary releases, with a real Traefik."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+
+from skep.domain.base import TaskId, replace
+from skep.domain.messages.endpoints import RouterFiles, TrafficSplit
+from skep.netproxy.core.addressing import RelayAddressing
+from skep.netproxy.core.snapshot import ClusterSnapshot
+from skep.netproxy.router.adapters.server import RouterServer
+from tests.traffic.routed import Browser
+from tests.unit.netproxy.test_traefik import (
+    HTTP_PORT,
+    HTTPS_PORT,
+    INGRESS,
+    LIMIT_S,
+    NETWORK,
+    Web,
+    pytestmark,
+    routing,
+    service,
+)
+
+__all__ = ["pytestmark"]
+
+
+class Named(Web):
+    """A task that responds with its name."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self._response = f"HTTP/1.0 200 OK\r\n\r\n{name} 1".encode()
+
+    async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(4096)
+        writer.write(self._response)
+        writer.close()
+
+
+def sticky(tasks: list[Web], buckets: Iterable[int] | None = None) -> ClusterSnapshot:
+    """Return a service with sticky sessions. With `buckets`, its last task is a canary."""
+    web = service("web", *tasks, **{"services.a.loadbalancer.sticky.cookie": "true"})
+    if buckets is not None:
+        ids = (TaskId(tasks[-1].host),)
+        split = TrafficSplit(revision=2, stable_revision=1, task_ids=ids, buckets=tuple(buckets))
+        web = replace(web, split=split)
+    return ClusterSnapshot(2, {web.service_id: web}, {}, {INGRESS: NETWORK})
+
+
+def test_split_preserves_sticky_sessions_and_survives_a_netproxy_restart(tmp_path: Path) -> None:
+    browsers = [Browser("a.org") for _ in range(40)]
+
+    async def visit(host: str) -> list[str]:
+        return await asyncio.to_thread(lambda: [b.get(host).version for b in browsers])
+
+    async def scenario() -> None:
+        tasks = [await Named(name).start() for name in ("a", "b", "new")]
+        async with asyncio.timeout(LIMIT_S), routing(tmp_path, [await Web().start()]) as running:
+            server, host = running
+            await server.update(sticky(tasks[:2]))
+            homes = before = await visit(host)
+            assert set(homes) == {"a", "b"}
+            (cookie,) = browsers[0].cookies
+            for count in (0, 2, 10, 20):
+                await server.update(sticky(tasks, range(count)))
+                now = await visit(host)
+                assert {n for n in browsers[0].cookies if not n.startswith("skep_")} == {cookie}
+                assert now.count("new") == 2 * count
+                assert all(new in (old, "new") for old, new in zip(before, now, strict=True))
+                before = now
+            server.close()
+            server = RouterServer(tmp_path, RelayAddressing(32, 1), host)
+            await server.start()
+            server.set_files(RouterFiles(ports=(HTTP_PORT, HTTPS_PORT)))
+            assert set(await visit(host)) == {"new"}
+            await server.update(sticky(tasks[:2]))
+            while (names := set(await visit(host))) != {"a", "b"}:
+                assert "" not in names
+            server.close()
+        for task in tasks:
+            task.kill()
+
+    asyncio.run(scenario())
