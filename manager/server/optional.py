@@ -40,6 +40,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
 
     return [
         defer("relay", _create_relay_selector, {Cluster: lambda cluster: cluster.mesh_mtu}),
+        defer("analysis", _create_canary_judge, {Service: lambda service: service.canary}),
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
         defer("moves", _create_mover, {VolumeMove: lambda move: not move.is_finished}),
         defer("reboots", _create_reboot_driver, {Reboot: lambda reboot: not reboot.is_finished}),
@@ -58,6 +59,12 @@ def _create_relay_selector(execs: ExecProxy, keys: _Keys, term: int) -> Actor[An
     from skep.manager.relay.actor import RelaySelector
 
     return RelaySelector(execs.env, keys, execs.store, term, execs.leader)
+
+
+def _create_canary_judge(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.analysis.actor import CanaryJudge
+
+    return CanaryJudge(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

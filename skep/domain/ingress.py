@@ -45,6 +45,8 @@ PING_PROBE = ProbeTarget(PING_PORT, "http", "/ping")
 # The path on that entry point that returns the digest of the router's most recently loaded service
 # list.
 APPLIED_PATH = "/applied/"
+SERVICE_METRICS_FLAG = "--metrics.prometheus.addServicesLabels"
+"""The router's setting without which requests cannot be counted by revision."""
 
 
 def is_router(spec: ServiceSpec) -> bool:

@@ -44,8 +44,8 @@ from skep.domain.messages import (
     session,
     tables,
 )
-from skep.domain.rows import backups as backuprows
 from skep.domain.rows import (
+    analysis,
     datapaths,
     holds,
     moves,
@@ -60,6 +60,7 @@ from skep.domain.rows import (
     updates,
     users,
 )
+from skep.domain.rows import backups as backuprows
 from skep.domain.rows import images as imagerows
 from skep.domain.rows import oneoffs as oneoffrows
 from skep.domain.rows import reboots as rebootsrows
@@ -102,6 +103,7 @@ MODULES = (
     execution,
     history,
     livemetrics,
+    analysis,
     attach,
     managers,
     users,

@@ -230,6 +230,7 @@ class RouterServer:
                 listing = self._current()
                 last_sent = listing.applied_path
                 await self._load_parents(listing)
+                await self.counters.move_buckets(listing.buckets)
                 return listing.responses[name]
             return b"OK" if name == "/_ping" else self._current().responses.get(name)
 

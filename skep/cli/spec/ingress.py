@@ -123,8 +123,7 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
         f"--metrics.prometheus.buckets={','.join(map(str, LATENCY_BOUNDS_S))}",
         "--metrics.prometheus.addRoutersLabels=true",
         "--metrics.prometheus.addEntryPointsLabels=false",
-        # Only service metrics tell the revisions of a canary release apart.
-        "--metrics.prometheus.addServicesLabels=true",
+        f"{ingress.SERVICE_METRICS_FLAG}=true",
         f"--providers.swarm.endpoint=unix://{directory}/{ROUTER_SOCKET}",
         # netproxy long-polls: it delays the response until the configuration changes.
         "--providers.swarm.refreshSeconds=20ms",

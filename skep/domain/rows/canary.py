@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.rows.analysis import CanaryAnalysis
 
 
 class CanaryPhase(enum.Enum):
@@ -51,3 +52,5 @@ class CanaryStatus(Struct, frozen=True, kw_only=True):
     """Whether an automatic canary has paused until a user promotes or aborts it."""
     verdict: str = ""
     """Why the release was promoted, aborted or paused."""
+    analysis: CanaryAnalysis | None = None
+    """The metrics of an automatic canary, updated about every 10 seconds."""

@@ -1,0 +1,1 @@
+"""Judges automatic canary releases by comparing them with the stable revision."""

@@ -1,0 +1,1 @@
+"""Canary analysis logic, without I/O."""

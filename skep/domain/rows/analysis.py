@@ -1,0 +1,52 @@
+"""What the leader has measured of an automatic canary. A new leader continues from here."""
+
+from __future__ import annotations
+
+from skep.domain.base import Struct
+
+
+class RevisionTally(Struct, frozen=True, kw_only=True):
+    """The requests that one revision has completed since the canary first received traffic."""
+
+    requests: int = 0
+    errors: int = 0
+    latencies: tuple[int, ...] = ()
+    """The histogram of the requests whose latency was judged, as in `BucketCounts`."""
+    by_bucket: tuple[int, ...] = ()
+    """The number of requests in each bucket."""
+
+
+class CanaryEvidence(Struct, frozen=True, kw_only=True):
+    """The state of the sequential tests for one subset of the canary's requests."""
+
+    omitted_bucket: int | None = None
+    """The bucket that the subset excludes. If absent, the subset has all requests."""
+    recent_canary: float = 0.0
+    """The canary's recent requests. Older requests count less."""
+    recent_stable: float = 0.0
+    scores: tuple[float, ...] = ()
+    """The log-likelihood ratio of each test. Empty if all are zero."""
+
+
+class CanaryAnalysis(Struct, frozen=True, kw_only=True):
+    """The comparison of a canary with the stable revision."""
+
+    summary: str = ""
+    """The results so far, for display."""
+    canary: RevisionTally = RevisionTally()
+    stable: RevisionTally = RevisionTally()
+    observed_ns: int = 0
+    """How long the canary has been observed. Time without metrics does not count."""
+    step: int = 0
+    step_observed_ns: int = 0
+    """The part of `observed_ns` during which the canary had the share of `step`."""
+    incomplete_ns: int = 0
+    """The part of `observed_ns` during which some routers did not report."""
+    unobserved_ns: int = 0
+    """How long there have been no metrics at all, or 0 if there are."""
+    expected_requests: float = 0.0
+    """How many of the completed requests the canary would have had at its configured shares."""
+    share: int = 0
+    """The canary's percentage of requests at the last observation."""
+    evidence: tuple[CanaryEvidence, ...] = ()
+    """One entry for all requests, and then one for each of the canary's buckets."""
