@@ -231,6 +231,13 @@ async def _run(
     )
     usages = _usages(engines)
     reclaimer = _create_reclaimer(env, config, engines, images, lambda: agent.view.core)
+    operations = TaskOperations(
+        env,
+        lambda: agent.tasks,
+        usages,
+        engines.docker,
+        Attacher(engines.process, lambda task_id, why: agent.fail_task(task_id, why)),
+    )
     runtime = replace(
         engines.runtime,
         ensure_watchdogs=FencingWatchdogs(Path(config.data_dir)).reconcile,
@@ -240,13 +247,8 @@ async def _run(
         backups=LazyBackupJobs(
             env, engines, launcher, images.streams, storage_dir.with_name("backups")
         ).start,
-        tasks=TaskOperations(
-            env,
-            lambda: agent.tasks,
-            usages,
-            engines.docker,
-            Attacher(engines.process, lambda task_id, why: agent.fail_task(task_id, why)),
-        ).start,
+        tasks=operations.start,
+        queues=operations.read_queue,
         images=images.receive_push,
         read_metrics=MetricsReader(
             env,

@@ -105,6 +105,7 @@ class ManagerCollector(Collector):
         yield _failed_paths(tuple(tables.all(Node)))
         yield from service_task_metrics(services, all_tasks)
         yield _last_runs(services)
+        yield autoscaling_metric(services)
         yield from certificate_metrics(tables)
         yield from backup_metrics(tables, time.time_ns())
         dispatcher = self._node.leader.dispatcher
@@ -188,6 +189,21 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
             if spec.task.run.ready_check is not None or unready[service.id]:
                 unready_gauge.add_metric([service.name], unready[service.id])
     return desired, running_gauge, unready_gauge
+
+
+def autoscaling_metric(services: Iterable[Service]) -> Metric:
+    """Return a gauge of whether each autoscaled service is prevented from scaling up or down."""
+    gauge = GaugeMetricFamily(
+        "skep_service_autoscaling_blocked",
+        "Whether a limit prevents a needed scale-up, or missing data prevents a scale-down.",
+        labels=["service", "direction"],
+    )
+    for service in services:
+        if service.spec.autoscale is not None:
+            status = service.autoscale
+            gauge.add_metric([service.name, "up"], bool(status and status.limit))
+            gauge.add_metric([service.name, "down"], bool(status and status.missing_data))
+    return gauge
 
 
 def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:

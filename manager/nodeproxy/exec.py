@@ -53,6 +53,8 @@ EXECS_LIMIT = 128
 OBSERVERS_LIMIT = 128
 # For `skep port-forward`. Also counted separately.
 CONNECTIONS_LIMIT = 256
+# The autoscaler has at most one read per service, so slow commands cannot crowd out other stacks.
+QUEUE_READS_LIMIT = 10_000
 READ_ONLY_ACTIONS = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
 # A worker opens its stream within milliseconds.
 NODE_TIMEOUT_S = 5.0
@@ -88,6 +90,9 @@ class ExecProxy:
     )
     _connection_limiter: ConcurrencyLimiter = field(
         default_factory=lambda: ConcurrencyLimiter("forwarded connections", CONNECTIONS_LIMIT)
+    )
+    _queue_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("queue reads", QUEUE_READS_LIMIT)
     )
 
     def streams(self) -> dict[str, StreamHandler]:
@@ -184,6 +189,8 @@ class ExecProxy:
                 pending.ended.set()
 
     def _limiter_for(self, message: ExecStreamRequest) -> ConcurrencyLimiter:
+        if message.queue is not None:
+            return self._queue_limiter
         action = None if message.job is None else message.job.action
         if action is TaskAction.CONNECT:
             return self._connection_limiter

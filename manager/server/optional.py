@@ -42,6 +42,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("relay", _create_relay_selector, {Cluster: lambda cluster: cluster.mesh_mtu}),
         defer("analysis", _create_canary_judge, {Service: lambda service: service.canary}),
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
+        defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
         defer("moves", _create_mover, {VolumeMove: lambda move: not move.is_finished}),
         defer("reboots", _create_reboot_driver, {Reboot: lambda reboot: not reboot.is_finished}),
         defer("rebalance", _create_rebalancer, {Rebalance: bool}),
@@ -72,6 +73,16 @@ def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.notifications.adapters.sender import send
 
     return Notifier(execs.env, keys, execs.store, term, leader=execs.leader, send=send)
+
+
+def _needs_autoscaler(service: Service) -> bool:
+    return bool(service.spec.autoscale or (service.one_off and service.one_off.watched_revision))
+
+
+def _create_autoscaler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.autoscaler.actor import Autoscaler
+
+    return Autoscaler(execs, keys, term)
 
 
 def _create_mover(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import (
     Port,
     Protocol,
@@ -30,7 +31,12 @@ from skep.manager.services import canary_status, failed_images
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
-from skep.manager.services.scaling import is_same_release, scale, with_count_of
+from skep.manager.services.scaling import (
+    autoscale_status_after,
+    is_same_release,
+    scale,
+    with_count_of,
+)
 from skep.manager.services.stopped import as_started
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
@@ -38,6 +44,7 @@ from skep.manager.store.core.transaction import Transaction
 
 def create(tx: Transaction, service: Service) -> None:
     """Create a service with its first revision."""
+    service = replace(service, spec=with_replicas(service.spec, service.spec.replicas))
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
     _add_revision(tx, service, "created")
@@ -110,7 +117,9 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
     """
     number = service.revision + 1
     task_revision = _task_revision(tx, service, spec, number)
-    is_restart = same_tasks(replace(service.spec, backup=spec.backup), spec)
+    is_restart = same_tasks(
+        replace(service.spec, backup=spec.backup, autoscale=spec.autoscale), spec
+    )
     if service.done_revision == service.task_revision and is_restart:
         # A one-shot service remains one when it is restarted.
         service = replace(service, done_revision=task_revision)
@@ -120,6 +129,7 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
         revision=number,
         task_revision=task_revision,
         previous_revision=service.revision,
+        autoscale=autoscale_status_after(service, spec),
         claims=claims_after(service, spec, tx.now_ns),
     )
 
@@ -254,7 +264,7 @@ def roll_back(  # noqa: PLR0913 - independent options
 
 def _with_changes(initial: Revision | None, service: Service, to: Revision) -> ServiceSpec:
     """Return the spec of `to` with the scaling and stop policy changes made since `initial`."""
-    spec = to.spec
+    spec = to.spec if to.spec.autoscale is None else with_count_of(to.spec, service.spec)
     if initial is None:
         return spec
     is_scaled = service.scaled_revision >= max(initial.number, to.number + 1)
@@ -408,11 +418,12 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
 def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether two specs produce the same tasks.
 
-    Labels are compared because templates may refer to them, and backup settings because their
-    commands run in the tasks.
+    Labels are compared because templates may refer to them, and backup and queue settings because
+    their commands run in the tasks.
     """
     task = replace(new.task, force_update=old.task.force_update)
-    return (old.labels, old.backup, old.task) == (new.labels, new.backup, task)
+    has_same_commands = (old.backup, old.queue_source) == (new.backup, new.queue_source)
+    return has_same_commands and (old.labels, old.task) == (new.labels, task)
 
 
 def _with_stop_policy_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
@@ -461,13 +472,13 @@ def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus |
 
 
 def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether two specs differ only in replicas, restart policy and stop policy.
+    """Return whether two specs differ only in scaling, restart policy and stop policy.
 
     Such a change does not resume a paused update.
     """
     run = with_stop_policy(old.task.run, stop_policy(new.task.run))
     same = replace(old.task, run=run, restart=new.task.restart)
-    return replace(old, task=same, replicas=new.replicas) == new
+    return replace(old, task=same, replicas=new.replicas, autoscale=new.autoscale) == new
 
 
 def _new_update_status(

@@ -8,7 +8,9 @@ tasks depend on it, such as disruption budgets.
 from __future__ import annotations
 
 from skep.domain.base import replace
+from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.spec.modes import with_replicas, with_replicas_of
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import has_writable_storage, writable_storage_of
 from skep.manager.store.core.tables import View
@@ -22,10 +24,10 @@ def is_same_release(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 def scale(tx: Transaction, service: Service, replicas: int) -> Service:
     """Write a service with a new replica count, and return it. The caller checks quotas."""
-    scaled = replace(service, spec=replace(service.spec, replicas=replicas))
+    scaled = replace(service, spec=with_replicas(service.spec, replicas))
     tx.update(scaled)
     current = tx.get(Revision, revision_id(service.id, service.revision))
-    if current is not None and current.spec.replicas != replicas:
+    if current is not None and current.spec.replicas != scaled.spec.replicas:
         tx.update(replace(current, spec=scaled.spec))
     return scaled
 
@@ -41,9 +43,20 @@ def with_count_of(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
         return spec.has_members, {(item.kind, item.name) for item in writable_storage_of(spec)}
 
     has_other_storage = layout(restored) != layout(current) and has_writable_storage(restored)
-    if restored.mode is not current.mode or (has_other_storage and current.replicas):
+    # Only the autoscaled spec has declared that concurrent writers are safe.
+    is_unsafe = has_other_storage or (current.autoscale and has_writable_storage(restored))
+    keeps_own_count = is_unsafe and current.replicas and restored.autoscale is None
+    if restored.mode is not current.mode or keeps_own_count:
         return restored
-    return replace(restored, replicas=current.replicas)
+    return with_replicas_of(restored, current)
+
+
+def autoscale_status_after(service: Service, spec: ServiceSpec) -> AutoscaleStatus | None:
+    """Return the autoscaling status for a new spec, without findings about earlier settings."""
+    if service.autoscale is None or spec.autoscale is None:
+        return None
+    is_same = spec.autoscale == service.spec.autoscale
+    return service.autoscale if is_same else AutoscaleStatus(decisions=service.autoscale.decisions)
 
 
 def find_previous_release(view: View, service: Service) -> int | None:

@@ -84,11 +84,11 @@ TASK_PAGE_SIZE = 1000
 def scale_edit(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
     """Return a spec edit that sets the replica count.
 
-    The edit raises InvalidArgument for a global service.
+    The edit raises InvalidArgument for a global service, or a count outside the autoscaling range.
     """
 
     def edit(spec: ServiceSpec) -> ServiceSpec:
-        if error := scaling_error(spec):
+        if error := scaling_error(spec, replicas):
             raise InvalidArgument(error, {"field": "spec.replicas"})
         return replace(spec, replicas=replicas)
 
@@ -555,7 +555,8 @@ class Services(ResourceClient):
 
         Raises:
             NotFound: The service does not exist.
-            InvalidArgument: The count is invalid, or the service is global.
+            InvalidArgument: The count is invalid or outside the autoscaling range, or the service
+                is global.
             Conflict: Every attempt conflicted with a concurrent change.
             FailedPrecondition: The service is being removed.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the

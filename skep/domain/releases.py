@@ -15,6 +15,7 @@ from skep.domain.base import SECOND_NS, encode, lookup, pairs, replace
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import map_strings
 from skep.domain.spec.hooks import Hook
+from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import (
@@ -74,12 +75,12 @@ def with_preserved_fields(
     """Return the new spec with the fields that carry over from the old one.
 
     The higher forced update counter is kept, because lowering it would replace all tasks again. The
-    number of replicas is kept if the service is in `replicas_kept` (see `StackSpec`).
+    number of replicas is kept if the service is autoscaled or in `replicas_kept` (see `StackSpec`).
     """
     count = max(new.task.force_update, old.task.force_update)
     new = replace(new, task=replace(new.task, force_update=count))
-    is_kept = new.name in replicas_kept and new.mode is old.mode
-    return replace(new, replicas=old.replicas) if is_kept else new
+    is_kept = (new.autoscale is not None or new.name in replicas_kept) and new.mode is old.mode
+    return with_replicas_of(new, old) if is_kept else new
 
 
 def with_restart_default_of(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:

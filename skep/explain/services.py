@@ -31,6 +31,7 @@ from skep.explain.advice import (
     logs_command,
     rollback_command,
 )
+from skep.explain.autoscale import describe_history
 from skep.explain.text import format_duration, join_names, pluralize
 
 # Additional findings are rarely read and usually repeat earlier findings.
@@ -68,6 +69,8 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     is_healthy: bool = msgspec.field(name="is_well")
     summary: str
     findings: tuple[Finding, ...] = ()
+    autoscaling: tuple[str, ...] = ()
+    """For an autoscaled service, its range and targets, and then its decisions, latest first."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +114,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         *_budget_findings(inputs),
         *_slot_findings(inputs),
         *_update_findings(inputs),
+        *_autoscale_problems(inputs),
         *_port_findings(inputs),
         *_node_findings(inputs),
         *inputs.extra_findings,
@@ -132,6 +136,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         is_healthy=is_healthy,
         summary=summary,
         findings=render_findings((*findings, *_disk_warnings(inputs)), inputs.cli_flags),
+        autoscaling=describe_history(service, inputs.now_ns),
     )
 
 
@@ -171,6 +176,9 @@ def lines(diagnosis: Diagnosis) -> list[str]:
         output.append(f"  {finding.subject.ljust(width)}  {finding.message}")
         if finding.advice:
             output.append(f"  {' ' * width}  -> {finding.advice}")
+    if diagnosis.autoscaling:
+        policy, *decisions = diagnosis.autoscaling
+        output += (f"  autoscaling: {policy}", *(f"    {line}" for line in decisions))
     return output
 
 
@@ -282,6 +290,15 @@ def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:
     reason = "" if inputs.service.is_stopped else inputs.service.hold_reason()
     advice = "its tasks start automatically afterward"
     return [Observation(subject="on hold", message=reason, advice=advice)] if reason else []
+
+
+def _autoscale_problems(inputs: DiagnosisInput) -> list[Observation]:
+    status, findings = inputs.service.autoscale, []
+    if status is not None and status.limit:
+        findings.append(Observation("autoscaling", f"cannot scale up: {status.limit}"))
+    if status is not None and status.missing_data:
+        findings.append(Observation("autoscaling", f"not scaling down: {status.missing_data}"))
+    return findings
 
 
 def _budget_findings(inputs: DiagnosisInput) -> list[Observation]:

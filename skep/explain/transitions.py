@@ -12,6 +12,7 @@ from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
+from skep.explain import autoscale
 from skep.explain.memory import killed_text
 from skep.explain.stacks import failure
 from skep.explain.text import pluralize
@@ -122,8 +123,9 @@ def describe_service(old: Service | None, new: Service) -> list[str]:
         phrases.append(f"revision {new.revision}, replicas: {count}")
     elif old.revision != new.revision:
         phrases.append(", ".join([f"revision {new.revision}", *_describe_spec(old.spec, new.spec)]))
-    elif old.spec.replicas != new.spec.replicas:
+    elif old.spec.replicas != new.spec.replicas and not autoscale.list_new_decisions(old, new):
         phrases += _describe_spec(old.spec, new.spec)
+    phrases += [] if old is None else autoscale.describe_status_change(old, new)
     phrases += _describe_update(old.update if old else None, new.update)
     if new.is_removing and not (old and old.is_removing):
         phrases.append("being removed")

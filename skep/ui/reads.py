@@ -86,6 +86,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     spec: dict[str, object]
     settings: str
     """The service's spec in stack file format."""
+    autoscaling: tuple[str, ...] = ()
+    """See `Diagnosis.autoscaling`."""
 
 
 async def service(cluster: Cluster, params: Params) -> ServiceDetails:
@@ -112,6 +114,7 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         ),
         revisions=await compute(_build_revisions, inputs.revisions, service.revision, permissions),
         spec=msgspec.to_builtins(service.spec),
+        autoscaling=explanation.autoscaling,
         settings=await compute(stacks.settings, service.spec),
     )
 

@@ -9,8 +9,10 @@ from skep.client.convergence import is_paused
 from skep.domain.base import pairs, replace
 from skep.domain.members import budget_of
 from skep.domain.releases import needs_steps
+from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
+from skep.explain.autoscale import MANUAL_SCALE_NOTE
 from skep.explain.text import pluralize
 from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
@@ -22,10 +24,12 @@ async def scale(cluster: Cluster, params: Params) -> Plan:
     name, replicas = view.service.name, optional_int(params, "replicas")
     if replicas is None or replicas < 0:
         raise BadRequest("invalid replica count: must be 0 or greater")
+    if error := scaling_error(view.service.spec, replicas):
+        raise BadRequest(error)
     current = view.service.spec.replicas
     effect = f"{name} has {pluralize(current, 'replica')}; {_describe_scaling(replicas - current)}"
     return Plan(
-        effects=(effect,),
+        effects=(effect, MANUAL_SCALE_NOTE) if view.service.spec.autoscale else (effect,),
         command=f"skep service scale {name}={replicas}",
         apply=lambda: cluster.services.scale(view.service.id, replicas),
     )

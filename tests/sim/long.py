@@ -77,6 +77,7 @@ SCENARIOS = {
     "one-off-runs": "tests.sim.scenarios.oneoffs:one_off_runs",
     "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
+    "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "recovery": "tests.sim.scenarios.recovery:recovery",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",

@@ -14,12 +14,14 @@ from skep.domain.base import TaskId
 from skep.domain.messages.execution import (
     ExecOutput,
     ExecSpec,
+    QueueJob,
     TaskAction,
     TaskJob,
     TaskUsage,
     UsageReport,
 )
 from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.adapters import forwarding
@@ -97,6 +99,17 @@ class TaskOperations:
             f"task {task.assignment.task.name} does not run in a container and uses its node's "
             "file system; use 'skep cp' to copy files"
         )
+
+    async def read_queue(self, job: QueueJob) -> int:
+        """Read a queue length; see `skep.worker.requests.exec.ReadQueue`."""
+        from skep.worker.adapters.queues import QueueReader
+
+        task = self._find(job.task_id)
+        if task is None or self._attacher is None:
+            raise Rejected("the task is not running on this node")
+        docker = self._docker if task.assignment.spec.task.engine == DOCKER else None
+        reader = QueueReader(self._env, self._connecting, self._attacher.processes)
+        return await reader.read(job, docker)
 
     def _find(self, task_id: str) -> TaskMachine | None:
         return next((task for task in self._tasks() if task.assignment.task.id == task_id), None)

@@ -53,6 +53,7 @@ from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
 from skep.worker.requests.exec import (
     CheckVolumes,
     Install,
+    ReadQueue,
     ReceiveImages,
     StartBackupJob,
     WorkOnTask,
@@ -128,6 +129,7 @@ class AgentRuntime:
     """Called on every task state change."""
     backups: StartBackupJob | None = None
     """Runs the steps of backups and restores."""
+    queues: ReadQueue | None = None
     check_volumes: CheckVolumes | None = None
     probe_paths: ProbePaths | None = None
     """Inspects host paths for the leader."""

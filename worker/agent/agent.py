@@ -86,6 +86,7 @@ class Agent:
                 runtime.images,
                 runtime.check_volumes,
                 runtime.backups,
+                runtime.queues,
             ),
         )
         session = SessionParts(

@@ -22,6 +22,7 @@ from skep.domain.messages.execution import (
     ExecOutput,
     ExecStreamRequest,
     ExecWorkerMessage,
+    QueueJob,
     ReleasePackage,
     TaskAction,
     TaskJob,
@@ -32,6 +33,7 @@ from skep.domain.messages.peers import StoreJob
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
+from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.requests.attachments import Attachment, Attachments
 from skep.worker.requests.running import (
@@ -61,6 +63,10 @@ WorkOnTask = Callable[[TaskJob], Awaitable[Execution]]
 """Starts inspecting a task or copying its files. Raises Rejected or Retryable on failure."""
 
 
+ReadQueue = Callable[[QueueJob], Awaitable[int]]
+"""Returns a queue length. Raises Rejected, Retryable or OSError on failure."""
+
+
 CheckVolumes = Callable[[TaskId], Awaitable[None]]
 """Raises Rejected if a task has an admin-only volume, or Retryable if the check fails."""
 
@@ -83,6 +89,7 @@ class OperationHandlers(NamedTuple):
     images: ReceiveImages | None = None
     check_volumes: CheckVolumes | None = None
     backups: StartBackupJob | None = None
+    queues: ReadQueue | None = None
 
 
 NO_HANDLERS = OperationHandlers()
@@ -116,8 +123,9 @@ class ExecRunner:
         self, address: str, request: ExecStreamRequest
     ) -> AbstractAsyncContextManager[Stream]:
         # Forwarded connections arrive as fast as an application opens them, and each backup runs
-        # several store jobs.
-        if request.store or (request.job and request.job.action is TaskAction.CONNECT):
+        # several store jobs. Queues are read every few seconds.
+        is_forwarded = request.job and request.job.action is TaskAction.CONNECT
+        if request.store or request.queue or is_forwarded:
             return self._channels.open_stream(address, METHOD, CONNECT_DEADLINE_S)
         return open_stream(self._env, address, METHOD)
 
@@ -157,7 +165,10 @@ class ExecRunner:
     async def _start(self, request: ExecStreamRequest) -> Execution | Attachment:
         if request.is_confined and self._handlers.check_volumes is not None:
             task_id = request.task_id if request.job is None else TaskId(request.job.task)
-            await self._handlers.check_volumes(task_id)
+            await self._handlers.check_volumes(request.queue.task_id if request.queue else task_id)
+        if request.queue is not None:
+            length = await _require(self._handlers.queues, "queue metrics")(request.queue)
+            return GeneratorExecution(lambda _: _report_length(length))
         if request.package is not None:
             return await _require(self._handlers.install, "remote upgrades")(request.package)
         if backup := request.backup or request.store:
@@ -212,6 +223,10 @@ class ExecRunner:
             output.cancel()
             input_.cancel()
             await asyncio.wait((output, input_))
+
+
+async def _report_length(length: int) -> Outputs:
+    yield ExecOutput(data=str(length).encode(), exit_code=0)
 
 
 def _require(handler: T | None, feature: str) -> T:

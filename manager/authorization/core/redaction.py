@@ -212,6 +212,9 @@ def _hide_service(service: Service) -> Service:
     if job is not None:
         runs = tuple(replace(run, message=_hide_text(run.message)) for run in job.runs)
         job = replace(job, runs=runs)
+    if (status := service.autoscale) is not None:
+        status = replace(status, missing_data=_hide_text(status.missing_data))
+        service = replace(service, autoscale=status)
     if (one_off := service.one_off) is not None:
         service = replace(service, one_off=replace(one_off, failure=_hide_text(one_off.failure)))
     return replace(service, update=update, job=job)

@@ -27,6 +27,7 @@ from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.manager.control.core import autoscale
 from skep.manager.control.core.backups import check_backups
 from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
@@ -65,6 +66,7 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
         CallError: The name or a published port is already in use.
     """
     check_service(request.spec)
+    autoscale.check_count(request.spec, unchanged=1)
     check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
     stack = request.stack or labeled_stack(request.spec.labels)
@@ -92,6 +94,7 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
     spec = with_preserved_fields(request.spec, service.spec)
+    spec = autoscale.with_requested_count(spec, service.spec, request.spec.replicas)
     stack = revisions.stack_name(tx, service)
     _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
@@ -229,6 +232,7 @@ def change_service(
             f"to '{spec.mode.value}'; remove the service and create it again",
             f"{field}.mode",
         )
+    autoscale.check_retained_volumes(tx, service, spec, field)
     changed = revisions.change(tx, service, spec, start_run=start_run, is_rollback=not start_run)
     canary = changed.canary
     if canary is not None and changed.revision != service.revision and canary.phase.keeps_stable:
@@ -275,6 +279,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         )
     check_network_refs(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})
+    autoscale.check_retained_volumes(tx, service, row.spec, "revision")
     check_published(tx, {"revision": row.spec})
     restored = with_count_of(row.spec, service.spec)
     check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)

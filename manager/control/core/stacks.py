@@ -329,7 +329,7 @@ def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
     kept = list(restored.replicas_kept)
     for spec in restored.services:
         service = tx.named(Service, spec.name)
-        if service is None or spec.replicas == (count := service.spec.replicas):
+        if service is None or spec.autoscale or spec.replicas == (count := service.spec.replicas):
             continue
         is_scaled = spec.name in current.replicas_kept or deployed.get(spec.name, count) != count
         if with_count_of(spec, service.spec).replicas != count:
@@ -342,7 +342,9 @@ def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
 def _without_kept_counts(stack: StackSpec) -> StackSpec:
     """Clear the replica counts that come from the running services, and not from the stack file."""
     kept = set(stack.replicas_kept)
-    services = (replace(s, replicas=0) if s.name in kept else s for s in stack.services)
+    services = (
+        replace(s, replicas=0) if s.autoscale or s.name in kept else s for s in stack.services
+    )
     return replace(stack, services=tuple(services))
 
 

@@ -142,6 +142,8 @@ def count_usage(view: View, user: User) -> Count:
 def count_of(view: View, row: Object | None) -> Count:
     """Return the amount of quota that an object uses."""
     match row:
+        case Service(one_off=OneOff() as one_off) if one_off.watched_revision:
+            return _ZERO
         case Service(one_off=OneOff() as one_off):
             return Count(tasks=int(one_off.finished_at_ns is None), objects=1)
         case Service():
@@ -154,7 +156,8 @@ def count_of(view: View, row: Object | None) -> Count:
             if row.canary is not None and row.canary.phase.keeps_stable:
                 # The last step is charged up front, because steps start without a quota check.
                 tasks += row.spec.canary.count_tasks(row.spec.replicas, -1)
-            return Count(tasks=tasks, objects=1)
+            # While a service with a queue sleeps, one task watches the queue.
+            return Count(tasks=max(tasks, int(row.spec.queue_source is not None)), objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))
         case Stack():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
 
 from skep.domain.base import replace
 from skep.domain.rows.autoscale import DECISIONS_LIMIT, AutoscaleStatus, ScalingDecision
@@ -13,9 +14,17 @@ from skep.manager.resources.core import quotas
 from skep.manager.services.scaling import scale
 from skep.manager.store.core.transaction import Transaction
 
+Check = Callable[[Transaction, User], None]
 
-def apply_decision(
-    tx: Transaction, service: Service, replicas: int, reason: str, limit: str = ""
+
+def apply_decision(  # noqa: PLR0913 - independent options
+    tx: Transaction,
+    service: Service,
+    replicas: int,
+    reason: str,
+    limit: str = "",
+    *,
+    check: Check = lambda *_: None,
 ) -> Service:
     """Scale an autoscaled service as close to `replicas` as its range and quota allow.
 
@@ -27,13 +36,14 @@ def apply_decision(
         replicas: The desired count.
         reason: The cause of the change, which `service why` and events show.
         limit: Why `replicas` is fewer than the service needs, if it is.
+        check: Raises CallError if a write exceeds another of the owner's limits.
 
     Returns:
         The updated row. If a quota was reached, its `autoscale.limit` explains which.
     """
     assert service.spec.autoscale is not None, service.id
     current, before = service.spec.replicas, service.autoscale or AutoscaleStatus()
-    replicas, quota = _fit_quota(tx, service, service.spec.autoscale.clamp(replicas))
+    replicas, quota = _fit_quota(tx, service, service.spec.autoscale.clamp(replicas), check)
     status = replace(before, limit=quota or limit)
     if replicas != current:
         decision = ScalingDecision(
@@ -47,7 +57,7 @@ def apply_decision(
     return service
 
 
-def _fit_quota(tx: Transaction, service: Service, replicas: int) -> tuple[int, str]:
+def _fit_quota(tx: Transaction, service: Service, replicas: int, check: Check) -> tuple[int, str]:
     """Return the highest allowed count up to `replicas`, and the reason if it is lower."""
     current = service.spec.replicas
     if replicas <= current or not service.owner:
@@ -66,6 +76,7 @@ def _fit_quota(tx: Transaction, service: Service, replicas: int) -> tuple[int, s
         trial.update(replace(service, spec=replace(service.spec, replicas=count)))
         try:
             quotas.check_quota(trial, user, usage)
+            check(trial, user)
         except CallError as error:
             return f"quota reached: {error}"
         return ""

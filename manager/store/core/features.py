@@ -47,6 +47,8 @@ def mark_upgraded(tx: Transaction) -> None:
 
 def check_compatible(tx: Transaction) -> None:
     """Raise CallError if a manager of the previous level could not store these writes."""
+    if any(_is_autoscaled(row) for _, row in tx.rows()):
+        raise _not_upgraded_error("autoscaled services")
     if any(_is_new(row) for _, row in tx.rows()):
         raise _not_upgraded_error("backups, restores, volume moves and notifications")
     for _, row in tx.rows():
@@ -70,6 +72,12 @@ def _not_upgraded_error(features: str) -> CallError:
         f"{features} require all managers to be upgraded; finish the upgrade, and start or remove "
         "any manager that is down (skep cluster status)",
     )
+
+
+def _is_autoscaled(row: Object | None) -> bool:
+    if type(row) is Stack:
+        return any(spec.autoscale is not None for spec in row.spec.services)
+    return type(row) is Service and row.spec.autoscale is not None
 
 
 def _is_new(row: Object | None) -> bool:

@@ -45,6 +45,7 @@ from skep.domain.messages.control import OverrideScope, ResolveImage, ServiceVie
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import PROCESS, ServiceSpec, UpdatePolicy
+from skep.explain.autoscale import MANUAL_SCALE_NOTE
 
 
 @session.on_cluster
@@ -186,8 +187,8 @@ def scale(options: ServiceScaleOptions) -> None:
         # Resolve all names first, so that a misspelled name changes nothing.
         names = [await project.resolve(cluster, name) for name, _ in targets]
         services = [(await cluster.services.get(name)).service for name in names]
-        for service in services:
-            if error := scaling_error(service.spec):
+        for service, (_, replicas) in zip(services, targets, strict=True):
+            if error := scaling_error(service.spec, replicas):
                 raise Failure(error, Exit.USAGE)
         ids = [service.id for service in services]
         for service_id, text in zip(ids, options.targets, strict=True):
@@ -197,6 +198,8 @@ def scale(options: ServiceScaleOptions) -> None:
         for service_id, (name, replicas) in zip(ids, targets, strict=True):
             updated.append(await cluster.services.scale(service_id, replicas))
             print(f"{name} scaled to {replicas}", flush=True)
+            if updated[-1].spec.autoscale is not None:
+                output.note(f"{name}: {MANUAL_SCALE_NOTE}")
         async with _storage_notes(cluster, updated, options):
             await _wait(cluster, updated, options)
         for service in () if options.detach else updated:
@@ -324,6 +327,12 @@ async def _deploy_through_stack(
 
     if before.stack_id is None or not needs_steps(before.spec, spec):
         return False
+    if spec.autoscale is not None and options.replicas is not None:
+        raise Failure(
+            "--replicas: this update deploys the stack, which keeps the count of an autoscaled "
+            "service; scale the service separately",
+            Exit.USAGE,
+        )
     from skep.cli.commands.stack import report_and_wait
 
     resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED

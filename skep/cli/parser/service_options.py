@@ -102,6 +102,7 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     autoscale_queue_interval: str | None
     autoscale_queue_timeout: str | None
     autoscale_down_delay: str | None
+    autoscale_warmup: str | None
     autoscale_idle_timeout: str | None
     autoscale_wake_timeout: str | None
     on_disconnect: str | None

@@ -24,7 +24,7 @@ from skep.domain.options.ports import format_port
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.spec.container import FILE_LOG_DRIVERS, ContainerSpec
 from skep.domain.spec.jobs import Schedule
-from skep.domain.spec.modes import NO_REPLICAS
+from skep.domain.spec.modes import NO_REPLICAS, scaling_error
 from skep.domain.spec.service import (
     DOCKER,
     PROCESS,
@@ -224,6 +224,9 @@ def _shared_edit(options: ServiceSpecOptions) -> Edit:
         _check_endpoint_mode(spec)
         if not spec.mode.is_counted and options.replicas is not None:
             raise Failure(f"--replicas: {NO_REPLICAS}", Exit.USAGE)
+        is_ranged = options.replicas is not None and spec.autoscale and spec.autoscale.max_replicas
+        if is_ranged and (error := scaling_error(spec, spec.replicas)):
+            raise Failure(f"--replicas: {error}", Exit.USAGE)
         return spec
 
     return describe

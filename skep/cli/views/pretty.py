@@ -20,6 +20,7 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import HealthCheck, Resources, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import datapaths, jobs, state
+from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
 from skep.explain.interruptions import describe_policy
 from skep.explain.text import ago, printable
@@ -69,6 +70,8 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
         yield 1, "Replicas", f"{spec.replicas} ({view.running} running)"
     else:
         yield 1, "Nodes", f"{view.desired} ({view.running} running)"
+    if spec.autoscale is not None:
+        yield 1, "Autoscaling", describe_autoscaling(spec.autoscale)
     if service.job is not None:
         yield from _job(service, service.job)
     if spec.backup is not None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.autoscale import TOLERANCE, AutoscaleSpec, QueueSpec
-from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdateOrder
+from skep.domain.spec.routing import routing_of
+from skep.domain.spec.service import PROCESS, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import StorageKind, writable_storage_of
 from skep.errors import invalid_field
 
@@ -79,8 +80,19 @@ def _check_metrics(spec: ServiceSpec, policy: AutoscaleSpec, field: str) -> None
             f"the service would never scale up, because the target of {target:g} CPUs is more "
             f"than 90% of its limit of {limit / _ONE_CPU_NANO:g}; lower the target",
         )
+    if policy.requests_per_second is not None and not (spec.routes or routing_of(spec).ports):
+        raise invalid_field(
+            f"{field}.requests_per_second",
+            "only requests through the ingress router are counted, and the service has no HTTP "
+            "route; add one, or scale on cpu",
+        )
     if policy.queue is not None:
         _check_queue(policy.queue, f"{field}.queue")
+        if spec.task.engine == PROCESS and spec.task.run.user.partition(":")[0] in ("root", "0"):
+            raise invalid_field(
+                f"{field}.queue",
+                "a queue is never read as the node's root user; remove 'user', or use a container",
+            )
 
 
 def _check_queue(queue: QueueSpec, field: str) -> None:

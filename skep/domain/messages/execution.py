@@ -15,6 +15,7 @@ from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.peers import PeerLink, StoreJob
+from skep.domain.spec.autoscale import QueueSpec
 
 EXEC_FORMAT = 2
 
@@ -260,6 +261,13 @@ class ExecOutput(Struct, frozen=True, kw_only=True):
     """In an attachment, the number of inputs that the command has consumed."""
 
 
+class QueueJob(Struct, frozen=True, kw_only=True):
+    """Reads a queue length in a task. The only output is the length, as a decimal number."""
+
+    task_id: TaskId
+    spec: QueueSpec
+
+
 class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     """Instructs a worker to open a RunExec stream and perform an operation.
 
@@ -281,6 +289,7 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     """
     backup: BackupJob | None = None
     store: StoreJob | None = None
+    queue: QueueJob | None = None
 
 
 class ExecHeader(Struct, frozen=True, kw_only=True):

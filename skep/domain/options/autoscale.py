@@ -116,6 +116,9 @@ _OPTIONS = (
     Option("scale_down_delay_ns", duration(), "scale_down_delay").with_flag(
         "down-delay", help="time that the load must stay low before tasks are removed"
     ),
+    Option("warmup_ns", duration(), "warmup").with_flag(
+        "warmup", help="time during which a new task's CPU usage cannot cause a scale-up"
+    ),
     Option("idle_timeout_ns", _PERIOD, "idle_timeout").with_flag(
         "idle-timeout", help="time that a service must be idle before it scales to zero"
     ),

@@ -37,3 +37,5 @@ class OneOff(Struct, frozen=True, kw_only=True):
     """When the run finished and released its secrets, configs, networks and volumes."""
     restore_id: str = ""
     """Set if a restore created the run. The restore, not the scheduler, manages its storage."""
+    watched_revision: int = 0
+    """If set, the autoscaler reads the queue of this revision of a sleeping service in the run."""

@@ -43,6 +43,8 @@ class AutoscaleSpec(Struct, frozen=True, kw_only=True):
     """How long a service with a minimum of 0 must be idle before its last replica is removed."""
     wake_timeout_ns: int = 60 * SECOND_NS
     """How long a connection to a sleeping service waits for a task to become ready."""
+    warmup_ns: int = 30 * SECOND_NS
+    """How long after becoming ready a task's CPU usage may still be due to its startup."""
 
     @property
     def has_metric(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from skep.domain.base import replace
 from skep.domain.spec.jobs import Overlap
 from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdatePolicy
 from skep.errors import invalid_field
@@ -16,8 +17,27 @@ ONE_RUN_AT_A_TIME = (
 )
 
 
-def scaling_error(spec: ServiceSpec) -> str:
-    """Describe why a service cannot be scaled, or return "" if it can."""
+def with_replicas(spec: ServiceSpec, replicas: int) -> ServiceSpec:
+    """Return the spec with a replica count, limited to its autoscaling range."""
+    count = replicas if spec.autoscale is None else spec.autoscale.clamp(replicas)
+    return spec if count == spec.replicas else replace(spec, replicas=count)
+
+
+def with_replicas_of(new: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Return a new spec that keeps the current replica count as far as possible."""
+    # Nothing would wake a service that was asleep when it stopped being autoscaled.
+    minimum = int(current.autoscale is not None and new.autoscale is None)
+    return with_replicas(new, max(current.replicas, minimum))
+
+
+def scaling_error(spec: ServiceSpec, replicas: int) -> str:
+    """Describe why a service cannot be scaled to a count, or return "" if it can."""
+    if (policy := spec.autoscale) is not None and policy.clamp(replicas) != replicas:
+        return (
+            f"cannot scale {spec.name} to {replicas}: it is autoscaled between "
+            f"{policy.min_replicas} and {policy.max_replicas} replicas; change x-autoscale, or use "
+            "'skep service update' with --autoscale-min, --autoscale-max or --no-autoscale"
+        )
     if spec.mode.is_counted:
         return ""
     mode = f"it is in mode '{spec.mode.value}'"

@@ -465,6 +465,12 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
         return policy
 
     @property
+    def queue_source(self) -> tuple[tuple[str, ...], str, str] | None:
+        """The command, URL and JSON field of the autoscaler's queue, or None if there is none."""
+        queue = None if self.autoscale is None else self.autoscale.queue
+        return None if queue is None else (queue.command, queue.url, queue.field)
+
+    @property
     def is_continuous(self) -> bool:
         """Whether the service keeps creating tasks, unlike a job without a schedule."""
         return not self.mode.is_job or self.schedule is not None
@@ -481,6 +487,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
             policy.may_complete
             and policy.condition is RestartCondition.ANY
             and not (self.mode.is_job or self.ports or self.exposed or self.routes)
+            and self.autoscale is None
             and (health is None or health.test == ("NONE",))
             and self.task.run.ready is None
         )

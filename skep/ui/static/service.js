@@ -20,6 +20,7 @@ export function service(main, live, ref) {
   const status = el("p", { class: "summary" });
   const actions = el("div", { class: "buttons" });
   const findings = el("section", { "aria-label": "Diagnosis" });
+  const autoscaling = el("section", { "aria-label": "Autoscaling" });
   const tasks = el("tbody");
   const older = el("details", {}, el("summary"), el("div"));
   const revisions = el("tbody");
@@ -34,6 +35,7 @@ export function service(main, live, ref) {
     el("section", { class: "headline" }, title, status, actions, problem, parts),
     findings,
     el("section", { "aria-label": "Details" }, attributes),
+    autoscaling,
     usage.element,
     el("section", { id: "tasks" }, el("h2", {}, "Tasks"), table(TASK_HEADS, tasks), older),
     logContainer,
@@ -49,8 +51,9 @@ export function service(main, live, ref) {
     setText(status, details.summary.replace(`${details.name}: `, ""));
     const doc = live.named("service", ref);
     showActions(actions, doc, details);
+    showAutoscaling(autoscaling, details.autoscaling ?? []);
     // Skip rendering if nothing has changed, which also preserves focus.
-    const renderKey = JSON.stringify({ ...details, summary: "", ports: doc?.ports });
+    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], ports: doc?.ports });
     if (renderKey === renderedKey) return;
     renderedKey = renderKey;
     fill(findings, details.findings.map((item) => finding(live, item, [...details.may, ...live.me.may], details.name)));
@@ -94,6 +97,11 @@ export function service(main, live, ref) {
     logs?.close();
   };
   return update;
+}
+
+function showAutoscaling(section, [policy, ...decisions]) {
+  section.hidden = !policy;
+  fill(section, policy ? [el("h2", {}, "Autoscaling"), el("p", {}, policy), el("ul", {}, decisions.map((text) => el("li", {}, text)))] : null);
 }
 
 /** Renders the available actions. They are rebuilt only when they change, to preserve form input. */

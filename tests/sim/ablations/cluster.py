@@ -43,6 +43,7 @@ from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
     addresses,
+    autoscaling,
     backups,
     budgets,
     data,
@@ -539,6 +540,7 @@ ABLATIONS = {
         storage.skip_sync_check, "copies", range(10, 20), ("writes are lost",)
     ),
     **duplicates.DUPLICATES,
+    **autoscaling.AUTOSCALING,
     **readiness.READINESS,
     **disks.DISKS,
     **data.DATA,

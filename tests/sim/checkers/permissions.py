@@ -92,6 +92,7 @@ class PermissionChecker:
             if old is None and isinstance(new, Restore):
                 self._restore_authors[new.id] = author
             elif old is None and isinstance(new, Service) and new.one_off and author is None:
+                self._grant_to_watcher(tx, new)
                 # The run of a restore may have only what the requester could grant now.
                 self._check_specs(tx, old, new, self._restore_authors.get(new.one_off.restore_id))
             elif isinstance(new, Service | Stack | StackRevision):
@@ -138,6 +139,18 @@ class PermissionChecker:
                 if author is None and _identify(spec) not in self._has_run:
                     self._check_deferred(view, new)
                 self._has_run.add(_identify(spec))
+
+    def _grant_to_watcher(self, view: View, run: Service) -> None:
+        """Grant a queue watcher the privileges of its service, and no others."""
+        assert run.one_off is not None
+        service = view.get(Service, run.one_off.origin.service_id)
+        if run.one_off.watched_revision and service is not None and service.spec.queue_source:
+            stack, privileges = (
+                self._find_stack(view, service) or "",
+                _list_privileges(service.spec),
+            )
+            self._granted.update(_grant_key(run.spec, stack, p) for p in privileges)
+            self._has_run.add(_identify(run.spec))
 
     def _require_grants(self, spec: ServiceSpec, stack: str, where: str) -> None:
         for privilege in _list_privileges(spec):

@@ -40,7 +40,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import ImageResolver
-from skep.worker.requests.exec import WorkOnVolume
+from skep.worker.requests.exec import ReadQueue, WorkOnVolume
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
@@ -122,6 +122,7 @@ class Worker:
         self.directed: Callable[[NodeDirective], None] = lambda _: None
         self.equip: Callable[[Env, Agent, NodeDescription], None] = lambda *_: None
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
+        self.read_queue: ReadQueue | None = None
         self.work_on_volume: WorkOnVolume | None = None
         self.read_cpu_ns: Callable[[TaskMachine], int | None] = lambda _: None
         self.read_router: Callable[[tuple[ServiceId, ...]], RouterCounters | None] = lambda _: None
@@ -218,6 +219,7 @@ class Worker:
                 self.resolver,
                 network,
                 on_directive=on_directive,
+                queues=self.read_queue,
                 volumes=self.work_on_volume,
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),

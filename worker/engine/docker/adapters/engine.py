@@ -342,6 +342,10 @@ class DockerEngine:
             raise Rejected(f"task {task_id} is not running")
         return await execution.start(self._api, self._env, task.record.container_id, spec)
 
+    async def find_network(self, task_id: TaskId) -> probe.ContainerNetwork:
+        """Return a running task's network. Raises Rejected or Retryable on failure."""
+        return await probe.find_network(self._api, self._get(task_id).record)
+
     async def attach(self, task_id: TaskId, spec: ContainerSpec) -> ContainerAttachment:
         """Attach to a prepared task's standard streams. Raises Rejected or Retryable on failure."""
         attachment = ContainerAttachment(

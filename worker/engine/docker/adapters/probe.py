@@ -10,7 +10,7 @@ import re
 import signal
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 
@@ -24,6 +24,7 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.check_output import classify_failure
 from skep.worker.engine.core.procstat import Stat, find_leaves, find_process_tree
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.core.create import CGROUP_ROOTS
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
@@ -43,6 +44,8 @@ LEAF_ROUNDS = 5
 KILL_ROUNDS = 10
 # Time for a parent to reap a killed child.
 REAP_DELAY_S = 0.05
+# The name is defined in netproxy/kernel/vips/adapters/bpf_vips.py.
+TASKS_CGROUP = "net.tasks"
 NOT_RUNNING = "the task is not running"
 _RUNTIME_ERROR = re.compile(r"OCI runtime|starting container process|start container process")
 
@@ -130,6 +133,31 @@ def describe(record: ContainerRecord, known_inodes: set[int]) -> ProbedTask:
         raise Retryable("the container's main process is not visible to the agent")
     namespace = f"/proc/{record.started.pid}/ns/net"
     return ProbedTask(namespace=namespace, list_pids=list_pids, known_inodes=known_inodes)
+
+
+class ContainerNetwork(NamedTuple):
+    """What a process on the node needs in order to connect as a container does."""
+
+    namespace: str
+    cgroup: str
+    """The directory of a cgroup in which virtual IPs work, or "" if none is needed."""
+    files: tuple[tuple[str, str], ...]
+    """The resolver's files, as (path on the node, path in the container)."""
+
+
+async def find_network(api: DockerApi, record: ContainerRecord) -> ContainerNetwork:
+    """Return a running container's network. Raises Rejected or Retryable on failure."""
+    try:
+        details = await api.get(ApiPath("containers", record.container_id, "json"))
+    except ApiError as error:
+        raise translate_error(error, "failed to inspect the container") from error
+    targets = {"ResolvConfPath": "/etc/resolv.conf", "HostsPath": "/etc/hosts"}
+    files = tuple((str(details[key]), path) for key, path in targets.items() if details.get(key))
+    # netproxy creates the cgroup for processes next to the parent cgroup of containers.
+    roots = CGROUP_ROOTS if record.cgroup_parent else ()
+    cgroups = (f"{root}{os.path.dirname(record.cgroup_parent)}/{TASKS_CGROUP}" for root in roots)
+    cgroup = next(filter(os.path.isdir, cgroups), "")
+    return ContainerNetwork(describe(record, set()).namespace, cgroup, files)
 
 
 async def _run_exec(api: DockerApi, env: Env, exec_id: str, output: bytearray) -> Mapping[str, Any]:

@@ -1,0 +1,48 @@
+"""The rules for API changes to autoscaled services that depend on the service's state."""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.spec.modes import scaling_error, with_replicas_of
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import is_single_replica
+from skep.errors import invalid_field
+from skep.manager.rpc.errors import failed_precondition
+from skep.manager.services.anonymous import volumes_of_service, volumes_of_slot
+from skep.manager.store.core.tables import View
+
+
+def check_count(spec: ServiceSpec, *, unchanged: int) -> None:
+    """Raise Rejected if a count other than `unchanged` is outside the autoscaling range."""
+    if spec.autoscale is None or spec.replicas == unchanged:
+        return
+    if error := scaling_error(spec, spec.replicas):
+        raise invalid_field("spec.replicas", error)
+
+
+def with_requested_count(spec: ServiceSpec, current: ServiceSpec, replicas: int) -> ServiceSpec:
+    """Return the spec of a service update, with its count. Raises Rejected as `check_count` does.
+
+    An update that leaves the count unchanged can still move it into a new range.
+    """
+    spec = replace(spec, replicas=replicas)
+    check_count(spec, unchanged=current.replicas)
+    return with_replicas_of(spec, current) if replicas == current.replicas else spec
+
+
+def check_retained_volumes(view: View, service: Service, spec: ServiceSpec, field: str) -> None:
+    """Raise CallError if autoscaling would add replicas to a service with an image's volume.
+
+    Stateless validation cannot see such volumes, because they are not in the spec.
+    """
+    if spec.autoscale is None or is_single_replica(spec) or not is_single_replica(service.spec):
+        return
+    volumes = volumes_of_service(view, service, view.all(Volume))
+    for target in volumes_of_slot(service, spec, 1, volumes):
+        raise failed_precondition(
+            f"service {service.name!r} cannot be autoscaled above 1 replica, because its anonymous "
+            f"volume {target} is single-writer storage; set 'x-scratch-volumes: true' if its data "
+            "is disposable",
+            f"{field}.autoscale.max_replicas",
+        )

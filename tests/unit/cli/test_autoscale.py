@@ -1,0 +1,263 @@
+"""Autoscaling through `skep` commands, with an in-process manager and a scripted queue."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.control import UpdateServiceRequest
+from skep.domain.options.docker import service_from_docker, service_to_swarm_view
+from skep.domain.rows.objects import Service
+from skep.errors import CallError, Rejected, Retryable
+from skep.explain.transitions import describe_service
+from skep.manager.autoscaler import actor
+from skep.manager.autoscaler.core.queues import QueueSource
+from skep.manager.control.core.services import update_service
+from skep.manager.store.core.features import check_compatible
+from skep.manager.store.core.transaction import Transaction
+from tests.support.inprocess import Exit, Hold, Run
+from tests.support.inprocess.shell import Shell
+
+NAME = "shop_mail"
+STACK = """
+services:
+  mail:
+    command: serve {version}
+    user: nobody
+    deploy:
+      replicas: 1
+      update_config: {{monitor: 0s, parallelism: 0, failure_action: rollback}}
+    x-autoscale:
+      min: {min}
+      max: {max}
+      queue: {{command: length, target: 10, interval: 5s}}
+      scale_down_delay: 0s
+      idle_timeout: 5s
+"""
+
+
+class Queue:
+    """The length that nodes report, or None for a failure, and the tasks that were used."""
+
+    def __init__(self, shell: Shell) -> None:
+        self.length: int | None = 1
+        self.sources: list[QueueSource] = []
+        self._shell = shell
+
+    async def read(self, _: object, source: QueueSource, __: object) -> int:
+        self.sources.append(source)
+        if self.length is None:
+            raise Retryable("wrong password hunter2")
+        return self.length
+
+    def expect(self, length: int | None, replicas: int) -> None:
+        self.length = length
+        self._shell.cluster.wait_until(lambda: count(self._shell) == replicas)
+        self._shell.cluster.settle()
+
+
+@pytest.fixture
+def queue(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Queue:
+    queue = Queue(shell)
+    monkeypatch.setattr(actor, "read_length", queue.read)
+    shell.cluster.agents.script(None, Run())
+    return queue
+
+
+def succeed(shell: Shell, line: str, *more: str) -> str:
+    assert shell.skep(line, *more) == 0, shell.err
+    return shell.out
+
+
+def file(shell: Shell, version: str = "v1", low: int = 1, high: int = 6) -> str:
+    return f"shop -c {shell.file(STACK.format(version=version, min=low, max=high))}"
+
+
+def count(shell: Shell) -> int:
+    return shell.cluster.service(NAME).spec.replicas
+
+
+def watchers(shell: Shell) -> list[Service]:
+    return [row for row in shell.cluster.all(Service) if row.one_off]
+
+
+def add_deployer(shell: Shell, name: str, stack: str) -> None:
+    path = shell.directory / name
+    succeed(shell, f"user create {name} --role deployer --stacks {stack} --file {path}")
+
+
+@pytest.mark.parametrize(
+    ("settings", "more", "error"),
+    [
+        ("min: 2", "", "maximum number of replicas is required"),
+        ("min: 3, max: 2", "", "greater than the maximum"),
+        ("max: 2", "", "requires a metric"),
+        ("max: 2, cpu: 70", "", "must be a percentage"),
+        ("max: 2, memory: 70%", "", "memory"),
+        ("max: 2, cpu: 95%", "cpus: 1", "would never scale up"),
+        ("max: 2, cpu: 70%", "deploy: {mode: global}", "mode 'global'"),
+        ("max: 2, cpu: 70%", "deploy: {mode: replicated-job}", "mode 'replicated-job'"),
+        ("max: 2, cpu: 70%", "x-members: true", "x-members"),
+        ("max: 2, cpu: 70%", "volumes: ['data:/data']", "/data is single-writer"),
+        ("max: 2, cpu: 70%", "image: a, volumes: [/data]", "x-scratch-volumes"),
+        ("max: 2, requests_per_second: 5", "", "no HTTP route"),
+        ("max: 2, queue: {target: 1}", "", "either a command or a URL"),
+        ("max: 2, queue: {command: a}", "", "items per replica"),
+        ("max: 2, queue: {url: 'file:///a', target: 1}", "", "HTTP or HTTPS URL"),
+        ("max: 2, queue: {command: a, target: 1}", "user: root", "root user"),
+    ],
+)
+def test_invalid_settings(shell: Shell, settings: str, more: str, error: str) -> None:
+    engine = "docker" if "image" in more else "process"
+    service = f"{{command: a, x-engine: {engine}, x-autoscale: {{{settings}}}, {more}}}"
+    path = shell.file(f"services: {{a: {service}}}\nvolumes: {{data: }}")
+    assert shell.skep(f"deploy shop -c {path}") != 0
+    assert error in shell.err
+    assert "shop.yml:1:" in shell.err
+
+
+def test_deploys_and_rollbacks_keep_the_count(shell: Shell, queue: Queue) -> None:
+    cluster = shell.cluster
+    succeed(shell, f"deploy {file(shell)}")
+    before = cluster.service(NAME)
+    queue.expect(45, 5)
+    event = "autoscaled 1 -> 5: queue length is 45 (target: 10 per replica)"
+    assert describe_service(before, cluster.service(NAME)) == [event]
+    assert event in succeed(shell, f"service why {NAME}")
+    # From here on, the autoscaler cannot repair a wrong count.
+    queue.length = None
+    succeed(shell, f"stack plan {file(shell)}")
+    succeed(shell, f"deploy {file(shell)}")
+    assert (count(shell), cluster.stack("shop").revision) == (5, 1)
+    succeed(shell, f"deploy {file(shell, 'v2', high=4)}")
+    assert count(shell) == 4
+    succeed(shell, "stack rollback shop")
+    assert (count(shell), cluster.service(NAME).spec.task.run.args[-1]) == (4, "v1")
+    cluster.agents.script(NAME, Exit(1), command="bad")
+    assert shell.skep(f"deploy {file(shell, 'bad', low=8, high=9)}") != 0
+    assert (count(shell), cluster.service(NAME).spec.task.run.args[-1]) == (6, "v1")
+    succeed(shell, f"service rollback {NAME} --to 2")
+    assert count(shell) == 4
+
+
+def test_release_scales_up_but_not_down(shell: Shell, queue: Queue) -> None:
+    succeed(shell, f"deploy {file(shell)}")
+    shell.cluster.agents.script(NAME, Hold(), command="v2")
+    succeed(shell, f"service update -d --update-order start-first --args v2 {NAME}")
+    queue.expect(30, 3)
+    queue.length = 1
+    shell.cluster.advance(12)
+    assert count(shell) == 3
+    shell.cluster.agents.reset()
+    queue.expect(1, 1)
+
+
+def test_flags_and_manual_scaling(shell: Shell) -> None:
+    flags = "--autoscale-min 2 --autoscale-max 4 --autoscale-cpu 70%"
+    succeed(shell, f"service create --name {NAME} {flags} serve")
+    assert count(shell) == 2
+    succeed(shell, f"service scale {NAME}=4")
+    assert "is autoscaled" in shell.err
+    for line in (f"scale {NAME}=5", f"scale {NAME}=0", f"update --replicas 1 {NAME}"):
+        assert shell.skep(f"service {line}") != 0
+        assert "between 2 and 4 replicas" in shell.err
+    succeed(shell, f"service update --autoscale-max 3 {NAME}")
+    assert "2 to 3 replicas, each for 70% CPU" in succeed(shell, f"service inspect --pretty {NAME}")
+    succeed(shell, f"service update --no-autoscale {NAME}")
+    assert (count(shell), shell.cluster.service(NAME).spec.autoscale) == (3, None)
+
+
+def test_docker_update_keeps_the_settings_and_the_range(shell: Shell) -> None:
+    succeed(shell, f"deploy {file(shell)}")
+    current = shell.cluster.service(NAME).spec
+
+    def scale(replicas: int) -> Transaction:
+        body = service_to_swarm_view(replace(current, replicas=replicas))
+        spec, tx = service_from_docker(body, current), Transaction(shell.cluster.tables, 0)
+        service = update_service(tx, UpdateServiceRequest(request_id="", ref=NAME, spec=spec), str)
+        assert service.spec == replace(current, replicas=replicas)
+        return tx
+
+    with pytest.raises(Rejected, match="between 1 and 6"):
+        scale(7)
+    with pytest.raises(CallError, match="autoscaled services require all managers"):
+        check_compatible(scale(6))
+
+
+def test_settings_survive_stack_config(shell: Shell) -> None:
+    text = succeed(shell, f"stack config {file(shell, low=0).removeprefix('shop')}")
+    assert "min: 0" in text
+    assert "command: length" in text
+    assert succeed(shell, f"stack config -c {shell.file(text)}") == text
+
+
+def test_quota_capacity_and_maximum(shell: Shell, queue: Queue) -> None:
+    add_deployer(shell, "anna", "shop")
+    succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
+    succeed(shell, "user limit anna --tasks 2")
+    shell.cluster.act_as("anna")
+    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"service update --reserve-cpu 3 {NAME}")
+    queue.expect(1000, 2)
+    assert queue.sources[-1].is_confined
+    assert "cannot scale up: quota reached" in succeed(shell, f"service why {NAME}")
+    shell.cluster.act_as("olga")
+    succeed(shell, "user limit anna --tasks 20")
+    queue.expect(1000, 3)
+    assert "cannot scale up: no capacity" in succeed(shell, f"service why {NAME}")
+    succeed(shell, f"service update --reserve-cpu 1 {NAME}")
+    queue.expect(1000, 6)
+    assert "than the maximum of 6" in succeed(shell, f"service why {NAME}")
+
+
+def test_deployer_cannot_run_a_command_in_a_privileged_task(shell: Shell, queue: Queue) -> None:
+    add_deployer(shell, "anna", "shop")
+    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"service update --user daemon {NAME}")
+    shell.cluster.act_as("anna")
+    assert shell.skep(f"service update --autoscale-queue-cmd id {NAME}") != 0
+    assert "only admins" in shell.err
+    shell.cluster.agents.script(NAME, Hold(), revision=3)
+    flags = "--autoscale-queue-cmd id --args v2 --user nobody --update-order start-first"
+    succeed(shell, f"service update -d {flags} {NAME}")
+    queue.sources.clear()
+    shell.cluster.advance(11)
+    assert not queue.sources
+
+
+def test_queue_wakes_a_sleeping_service(shell: Shell, queue: Queue) -> None:
+    cluster = shell.cluster
+    add_deployer(shell, "anna", "shop")
+    succeed(shell, "user limit anna --tasks 1")
+    cluster.act_as("anna")
+    succeed(shell, f"deploy {file(shell, low=0)}")
+    queue.expect(0, 0)
+    queue.expect(1, 1)
+    assert queue.sources[-1].task.origin is not None
+    cluster.wait_until(lambda: not watchers(shell))
+    queue.expect(0, 0)
+    assert watchers(shell)
+    succeed(shell, f"service update --no-autoscale {NAME}")
+    assert count(shell) == 1
+    cluster.wait_until(lambda: not watchers(shell))
+
+
+def test_stopped_service_is_not_woken(shell: Shell, queue: Queue) -> None:
+    succeed(shell, f"deploy {file(shell, low=0)}")
+    queue.expect(0, 0)
+    succeed(shell, "stack stop shop")
+    queue.length = 20
+    shell.cluster.advance(11)
+    assert (count(shell), watchers(shell)) == (0, [])
+    succeed(shell, "stack start shop")
+    queue.expect(20, 2)
+
+
+def test_unreadable_queue_wakes_the_service(shell: Shell, queue: Queue) -> None:
+    add_deployer(shell, "bert", "bank")
+    succeed(shell, f"deploy {file(shell, low=0)}")
+    queue.expect(0, 0)
+    queue.expect(None, 1)
+    assert "hunter2" in succeed(shell, f"service why {NAME}")
+    shell.cluster.act_as("bert")
+    assert "hunter2" not in succeed(shell, f"service inspect {NAME}")

@@ -1,0 +1,53 @@
+"""A script that reads a URL from stdin, and writes the body of its response to stdout.
+
+It runs without privileges in a task's network, using only the system's Python. It follows no
+redirects and uses no proxy. The caller limits its run time and output.
+"""
+
+import base64
+import http.client
+import os
+import sys
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+
+
+def _connect(url: SplitResult) -> http.client.HTTPConnection:
+    host = url.hostname or ""
+    if url.scheme == "https":
+        return http.client.HTTPSConnection(host, url.port or 443)
+    # In the relay data plane, a task listens on a dedicated address instead of the loopback one.
+    if host == "localhost" and (address := os.environ.get("SKEP_TASK_ADDRESS")):
+        connection = http.client.HTTPConnection(address, url.port or 80)
+        try:
+            connection.connect()
+        except ConnectionRefusedError:
+            pass
+        else:
+            return connection
+    return http.client.HTTPConnection(host, url.port or 80)
+
+
+def main() -> None:
+    """Fetch the URL. Exit with a message if the response is unsuccessful or incomplete."""
+    url = urlsplit(sys.stdin.readline().strip())
+    headers = {"Host": url.netloc.rpartition("@")[2], "User-Agent": "skep-autoscaler"}
+    if url.username is not None:
+        credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
+        headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
+    try:
+        connection = _connect(url)
+        target = (url.path or "/") + (f"?{url.query}" if url.query else "")
+        connection.request("GET", target, headers=headers)
+        response = connection.getresponse()
+        if response.status != 200:
+            sys.exit(f"HTTP status {response.status}")
+        while chunk := response.read(16384):
+            sys.stdout.buffer.write(chunk)
+        if response.length:
+            sys.exit("the response is incomplete")
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        sys.exit(f"request to {url.hostname} failed: {error}")
+
+
+if __name__ == "__main__":
+    main()
