@@ -106,6 +106,7 @@ class ManagerCollector(Collector):
         yield from service_task_metrics(services, all_tasks)
         yield _last_runs(services)
         yield autoscaling_metric(services)
+        yield from _canaries(services)
         yield from certificate_metrics(tables)
         yield from backup_metrics(tables, time.time_ns())
         dispatcher = self._node.leader.dispatcher
@@ -204,6 +205,25 @@ def autoscaling_metric(services: Iterable[Service]) -> Metric:
             gauge.add_metric([service.name, "up"], bool(status and status.limit))
             gauge.add_metric([service.name, "down"], bool(status and status.missing_data))
     return gauge
+
+
+def _canaries(services: Iterable[Service]) -> Iterable[GaugeMetricFamily]:
+    """Return the gauges of the canary and blue-green releases that are still undecided."""
+    share = GaugeMetricFamily(
+        "skep_service_canary_share_ratio",
+        "Fraction of the traffic that is assigned to the new revision.",
+        labels=["service"],
+    )
+    awaiting = GaugeMetricFamily(
+        "skep_service_awaiting_promotion",
+        "Whether a release is waiting for a user to promote or abort it.",
+        labels=["service"],
+    )
+    for service in services:
+        if service.canary is not None and service.canary.phase.is_undecided:
+            share.add_metric([service.name], service.canary.share / 100)
+            awaiting.add_metric([service.name], service.is_awaiting_promotion)
+    return share, awaiting
 
 
 def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:

@@ -412,7 +412,7 @@ class Cluster:
             pause_for_budget: Restart the timeout while a disruption budget blocks progress.
 
         Returns:
-            The converged services.
+            The services. Each has converged, or has a release that `is_awaiting_promotion`.
 
         Raises:
             RolledBack: The awaited revision was rolled back.

@@ -69,6 +69,8 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
         return Outcome(RolledBack, rollback_message(service)) if is_over else None
     if view.phase is Phase.REMOVING:
         return Outcome(Superseded, f"{service.name}: service is being removed")
+    if view.is_awaiting_promotion:
+        return Outcome(None)
     if view.is_converged:
         # Slots that failed earlier must stay up for the entire monitor period.
         has_failed = update is not None and update.revision == revision and update.failed_slots
@@ -341,7 +343,7 @@ def default_timeout_s(
 
     Each batch of slots is allowed 30 s plus the update delay. The total also covers one task that
     never becomes healthy, and the monitor periods of the first and last batches. Jobs get the
-    maximum.
+    maximum. The duration of a canary or blue-green release is added to the result.
 
     Args:
         spec: The new service spec.
@@ -355,7 +357,16 @@ def default_timeout_s(
         policies.append(spec.rollback)
     slots = nodes if spec.mode is ServiceMode.GLOBAL else spec.replicas
     total_s = sum(_rollout_duration_s(spec, phase_policy, slots) for phase_policy in policies)
-    return min(max(total_s, MIN_TIMEOUT_S), MAX_TIMEOUT_S)
+    return min(max(total_s, MIN_TIMEOUT_S), MAX_TIMEOUT_S) + _canary_duration_s(spec)
+
+
+def _canary_duration_s(spec: ServiceSpec) -> float:
+    policy = spec.canary
+    if not policy.is_judged:
+        return policy.keep_old_ns / SECOND_NS if policy.is_blue_green else 0.0
+    start_ns = spec.update.healthy_deadline_ns
+    steps_ns = sum(start_ns + step.duration_ns for step in policy.effective_steps)
+    return (steps_ns + policy.timeout_ns) / SECOND_NS
 
 
 def _may_roll_back(spec: ServiceSpec) -> bool:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from skep.client import execution, forwarding
 from skep.client.calls import ResourceClient
+from skep.client.canary import CanaryOperations
 from skep.client.compatibility import check_backup_support, encode_node_timeout
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
@@ -303,7 +304,7 @@ class Nodes(ResourceClient):
         return await self._caller.call("DismissDuplicate", request, Node)
 
 
-class Services(ResourceClient):
+class Services(CanaryOperations):
     """Operations on services."""
 
     async def get(

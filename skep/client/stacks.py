@@ -781,6 +781,8 @@ class Stacks(StackLifecycle):
     ) -> StackView:
         """Wait until a stack's latest deploy succeeds or fails.
 
+        The wait also ends if the deploy needs a user; see `StackView.awaiting_promotion`.
+
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
             timeout_s: How long to wait. A timeout does not cancel the update.

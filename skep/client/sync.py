@@ -131,6 +131,8 @@ class Services(Blocking[objects.Services]):
     scale = blocking(objects.Services.scale)
     restart = blocking(objects.Services.restart)
     rollback = blocking(objects.Services.rollback)
+    promote = blocking(objects.Services.promote)
+    abort = blocking(objects.Services.abort)
     history = blocking(objects.Services.history)
     why = blocking(objects.Services.why)
     diagnosis_input = blocking(objects.Services.diagnosis_input)

@@ -69,6 +69,8 @@ class StackWaiter:
                 f"{stack.revision}",
                 view.services,
             )
+        if view.awaiting_promotion:
+            return True
         if view.verdict is StackVerdict.SUCCEEDED:
             return held_s >= self._required_stable_s(view)
         if update is not None and stackstatus.has_failed(update):

@@ -76,7 +76,19 @@ def evaluate(stack: Stack, services: Sequence[ServiceView]) -> StackView:
         causes=causes,
         waiting=tuple(sorted(waiting)),
         unmet=unmet,
+        awaiting_promotion=(
+            _find_awaiting(update, unsettled) if verdict is StackVerdict.PENDING else ()
+        ),
     )
+
+
+def _find_awaiting(
+    update: StackUpdate | None, unsettled: Mapping[str, ServiceView]
+) -> tuple[str, ...]:
+    names = update.awaiting_promotion if update and update.state.is_active else tuple(unsettled)
+    # The update's list is briefly out of date after a promotion.
+    is_current = all(name in unsettled and unsettled[name].is_awaiting_promotion for name in names)
+    return names if is_current else ()
 
 
 def group_by_stack(services: Iterable[ServiceView]) -> dict[str | None, list[ServiceView]]:

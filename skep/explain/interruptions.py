@@ -45,6 +45,8 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
 
 def may_interrupt(spec: ServiceSpec) -> bool:
     """Return whether the default update order can cause downtime for this spec."""
+    if spec.canary.is_enabled:
+        return False
     parallelism = spec.update.parallelism
     has_others = (spec.mode.is_counted and 0 < parallelism < spec.replicas) or keeps_members_up(
         spec
@@ -74,7 +76,7 @@ def describe_policy(
     is_rollback: bool = False,
 ) -> tuple[str, str]:
     """Describe the order and failure action of a service's next update or rollback."""
-    blocker = find_obstacle(spec, tasks, nodes)
+    blocker = None if spec.canary.is_enabled else find_obstacle(spec, tasks, nodes)
     effective = resolve_policy(policy, blocker, is_rollback=is_rollback)
     assert effective.order is not None
     assert effective.failure_action is not None

@@ -21,7 +21,7 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
-from skep.explain import remedies, slots, state
+from skep.explain import canary, remedies, slots, state
 from skep.explain.advice import (
     Action,
     Advice,
@@ -129,6 +129,8 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
     summary = _summary(inputs, is_healthy=is_healthy)
     if (leader := find_leader(inputs.tasks)) is not None:
         summary += f"; {leader.name} is the leader"
+    if verdict := canary.describe_verdict(service):
+        summary += f"; {verdict}"
     if is_healthy and (last := slots.last_failure(inputs.tasks_by_age(), inputs.now_ns)):
         summary += f"; {last}"
     return Diagnosis(
@@ -203,7 +205,7 @@ def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
     if view.is_converged:
         return f"{text}; converged, with warnings"
     if view.phase is Phase.UPDATING:
-        return f"{text}; updating"
+        return f"{text}; {'awaiting promotion' if view.is_awaiting_promotion else 'updating'}"
     return f"{text}; not converged"
 
 
@@ -326,6 +328,8 @@ def _update_findings(inputs: DiagnosisInput) -> list[Observation]:
 
 
 def _updating(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
+    if release := canary.describe_progress(inputs.service):
+        return release, join(canary.list_next_steps(inputs.service))
     policy = update.policy
     task_revision = inputs.service.task_revision
     healthy_tasks = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from skep.domain import wire_text
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.ingress import survives_drain
 from skep.domain.members import drain_timeout_ns
 from skep.domain.options.constraints import is_met, parse_constraint
@@ -43,7 +43,17 @@ def diagnose_slot(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> SlotProblem | None:
     """Return a slot's problem, or None if it is healthy. `history` has its tasks, oldest first."""
-    return with_check_error(_diagnose_tasks(history, service, nodes, now_ns), history)
+    canary = service.canary
+    if canary is None or not canary.phase.keeps_stable:
+        return with_check_error(_diagnose_tasks(history, service, nodes, now_ns), history)
+    # Each revision is diagnosed as if it were the only one.
+    for revision in (canary.stable_revision, canary.revision):
+        tasks = [task for task in history if task.revision == revision]
+        is_needed = revision == canary.stable_revision or any(task.is_wanted for task in tasks)
+        alone = replace(service, task_revision=revision, update=None)
+        if tasks and is_needed and (problem := diagnose_slot(tasks, alone, nodes, now_ns)):
+            return f"revision {revision}: {problem[0]}", problem[1]
+    return None
 
 
 def _diagnose_tasks(

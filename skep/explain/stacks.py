@@ -51,6 +51,8 @@ def status_line(view: StackView) -> tuple[str, str]:
 
     An example status is "Update paused: shop_web: 2 of 3 slots failed".
     """
+    if view.awaiting_promotion:
+        return "busy", f"Awaiting promotion: {join_names(view.awaiting_promotion)}"
     severity, title = _STATUSES[view.status]
     update = view.stack.update
     continuous = [item.service for item in view.services if item.service.spec.is_continuous]

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
+from skep.explain.canary import describe_release
 from skep.explain.memory import killed_text
 from skep.explain.text import join_names, times
 
@@ -72,6 +73,9 @@ def describe_service(view: ServiceView) -> Description:
     reasons, update = problems(view), view.service.update
     if view.phase in _WITH_REASON and update is not None and update.reason:
         reasons = (update.reason, *reasons)
+    if release := describe_release(view.service):
+        title = "Awaiting promotion" if view.is_awaiting_promotion else title
+        reasons = (*reasons, release)
     if view.phase is Phase.GAVE_UP and not reasons:
         return Description("", "Exited", "")  # The tasks ran once, as intended.
     if view.phase is Phase.STARTING and view.problems and not is_failing(view):

@@ -12,7 +12,7 @@ from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
-from skep.explain import autoscale
+from skep.explain import autoscale, canary
 from skep.explain.memory import killed_text
 from skep.explain.stacks import failure
 from skep.explain.text import pluralize
@@ -127,6 +127,7 @@ def describe_service(old: Service | None, new: Service) -> list[str]:
         phrases += _describe_spec(old.spec, new.spec)
     phrases += [] if old is None else autoscale.describe_status_change(old, new)
     phrases += _describe_update(old.update if old else None, new.update)
+    phrases += canary.describe_change(old, new)
     if new.is_removing and not (old and old.is_removing):
         phrases.append("being removed")
     ports = [

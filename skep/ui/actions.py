@@ -49,6 +49,8 @@ ACTIONS: Mapping[str, Action] = {
         ("do/scale", "Control/UpdateService", _FORM),
         ("do/edit", "Control/UpdateService", _TEXT),
         ("do/rollback", "Control/RollbackService", _FORM),
+        ("do/promote", "Control/PromoteService", _FORM),
+        ("do/abort", "Control/AbortService", _FORM),
         ("do/resume", "Control/UpdateService", _FORM),
         ("do/pause", "Control/PauseJob", _FORM),
         ("do/start", "Control/RunJob", _FORM),

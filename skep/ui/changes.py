@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 
 from skep.client import Cluster
-from skep.ui import files, nodes, services, stacks
+from skep.ui import canary, files, nodes, services, stacks
 from skep.ui.calls import BadRequest, Params, Plan
 
 Planner = Callable[[Cluster, Params], Awaitable[Plan]]
@@ -18,6 +18,8 @@ PLANNERS: Mapping[str, Planner] = {
     "scale": services.scale,
     "edit": services.edit,
     "rollback": services.rollback,
+    "promote": canary.promote,
+    "abort": canary.abort,
     "resume": services.resume,
     "pause": services.pause,
     "start": services.start,

@@ -99,6 +99,7 @@ def allowed_service_actions(service: Service, permissions: Permissions) -> tuple
     actions = ["output"] if permissions.can_read_logs else []
     if not permissions.refusal:
         actions += SERVICE_ACTIONS
+        actions += () if service.canary is None else ("promote", "abort")
     if service.revision in permissions.revisions:
         actions.append("edit")
     if service.previous_revision in permissions.revisions:

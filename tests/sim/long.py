@@ -78,6 +78,7 @@ SCENARIOS = {
     "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
+    "canaries": "tests.sim.scenarios.canaries:canaries",
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "recovery": "tests.sim.scenarios.recovery:recovery",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",

@@ -105,6 +105,11 @@ def test_replica_counts_follow_the_load(jobs: dict[Job, Future[Any]], job: Job) 
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("canaries", 0), ids=_name)
+def test_canaries_keep_their_stable_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("readiness", 0), ids=_name)
 def test_readiness_gates_traffic_and_never_stops_a_task(
     jobs: dict[Job, Future[Any]], job: Job

@@ -171,6 +171,7 @@ def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -
         old=None if old is None else old.spec,
         new=spec,
         is_interrupted=is_replacing and is_stopped_first and is_all_at_once,
+        is_canary=kind is PlannedChange.REPLACE and service.canary is not None,
         budget_wait=_predict_budget_wait(tx, service) if is_replacing else "",
     )
 

@@ -118,6 +118,8 @@ class Workloads:
     def _check_service(self, service: Service, stack: Stack | None) -> Condition:
         key = f"service/{service.id}"
         tasks = [task for task in self._view.tasks_of_service(service.id) if not task.trial_node_id]
+        if service.canary is not None and not service.canary.share:
+            tasks = [task for task in tasks if not service.is_canary_task(task)]
         is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
         if is_up and not is_looping:
             return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")

@@ -111,7 +111,7 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
         plan.rollback_reason = f"task {task.name} ({task.id[:12]}) of the new revision {problem}"
         plan.update = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
     elif (changed := _next_status(snapshot, status, track, plan)) != canary:
-        is_proven = status.is_proven or changed.phase is CanaryPhase.RUNNING
+        is_proven = status.is_proven or (changed.phase is CanaryPhase.RUNNING and bool(track.slots))
         plan.update = replace(status, canary=changed, is_proven=is_proven)
 
 
@@ -150,6 +150,15 @@ def find_healthy_at_ns(track: Track) -> int | None:
     if track.desired.missing or not all(is_running(t) or is_done(track.snapshot, t) for t in tasks):
         return None
     return max((task.healthy_at_ns or 0 for task in tasks), default=0)
+
+
+def is_starting_tasks(track: Track) -> bool:
+    """Return whether a track is still scaling or starting tasks, other than failing tasks."""
+    current = (slot.current for slot in track.desired.retained.values())
+    return bool(track.desired.missing or track.desired.surplus) or any(
+        task.is_wanted and not (task.status.is_up or task.status.error or task.attempt)
+        for task in current
+    )
 
 
 def _is_due(now_ns: int, due_at_ns: int, plan: Plan) -> bool:

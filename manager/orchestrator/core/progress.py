@@ -77,6 +77,8 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     target, current = snapshot.service.task_revision, slot.current
     if current.revision != target:
         live = (task for task in slot.predecessors if task.is_wanted and not task.is_terminal)
+        # A canary task can be older than its slot's stable task without ever having served.
+        live = (task for task in live if snapshot.service.canary is None or is_running(task))
         if any(task.revision == target for task in live):
             return SlotUpdate(slot, Phase.REVERTIBLE)
         # Leave a failed slot unchanged, since an old task may still be serving there.

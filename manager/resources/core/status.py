@@ -19,6 +19,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.allocator.core.networks import vip_networks
+from skep.manager.orchestrator.core.canary import Track, is_starting_tasks, split_tracks
 from skep.manager.orchestrator.core.desired_slots import desired_slots, revision_for_new_slots
 from skep.manager.orchestrator.core.progress import is_placed_elsewhere, last_rejected_task
 from skep.manager.orchestrator.core.slots import (
@@ -138,7 +139,21 @@ def service_view(view: View, service: Service) -> ServiceView:
         leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
         killed=list_killed(view, snapshot),
     )
+    if service.canary is not None and service.canary.phase.is_undecided:
+        status = _with_stable_track(status, *split_tracks(snapshot, service.canary))
     return with_phase(status)
+
+
+def _with_stable_track(status: ServiceView, stable: Track, canary: Track) -> ServiceView:
+    """Return the status during a canary or blue-green release, in which the old tasks matter."""
+    tasks = _without_held(status.service, tuple(stable.snapshot.tasks))
+    is_starting = is_starting_tasks(stable) or is_starting_tasks(canary)
+    return replace(
+        status,
+        running=sum(slot.is_serving for slot in stable.slots.values()),
+        problems=(*status.problems, *_problems(stable.snapshot.service, tasks))[:PROBLEMS_LIMIT],
+        is_awaiting_promotion=status.service.is_awaiting_promotion and not is_starting,
+    )
 
 
 def _without_held(service: Service, tasks: tuple[Task, ...]) -> tuple[Task, ...]:

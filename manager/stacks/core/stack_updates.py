@@ -212,7 +212,9 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
             changes[change.name] = change
         update = replace(update, services=tuple(changes.values()))
         checker = DependencyChecker(tx, stack, update, tx.now_ns)
-    if update is stack.update:
+    # The stable revision of a canary may need the pruned services until the promotion.
+    has_canary = any(isinstance(row, Service) and row.canary for _, row in tx.rows())
+    if update is stack.update and not has_canary:
         return stack
     # Pruned services keep their ports until the services that take them over can start.
     for name in update.removed:

@@ -101,7 +101,8 @@ async def converge(
     finally:
         progress.keep()
     progress.done(convergence.converged_summary(views))
-    for line in (*convergence.warnings(views), *convergence.kill_warnings(views)):
+    notes = convergence.release_notes(views)
+    for line in (*notes, *convergence.warnings(views), *convergence.kill_warnings(views)):
         output.note(line)
     await warn_of_skipped_nodes(cluster, views)
     return views

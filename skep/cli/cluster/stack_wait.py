@@ -37,8 +37,8 @@ async def wait(  # noqa: PLR0913 - three are options
     stable_s: float,
     quiet: bool = False,
     deploy: DeployStackResponse | None = None,
-) -> None:
-    """Wait until a stack's rollout succeeds or fails, and print the result.
+) -> StackView:
+    """Wait until a stack's rollout succeeds, fails or awaits promotion, and print the result.
 
     `deploy` defaults to the stack's latest deploy.
 
@@ -69,7 +69,13 @@ async def wait(  # noqa: PLR0913 - three are options
             f"verify: revision {stack.revision} completed; "
             f"revision {view.stack.revision} has been deployed since"
         )
-        return
+        return view
+    if awaiting := view.select(view.awaiting_promotion):
+        reporter.progress.done(convergence.converged_summary(awaiting))
+        blocked = (f"{name} is deployed after the promotion" for name in view.waiting)
+        for line in (*convergence.release_notes(awaiting), *blocked):
+            output.note(line)
+        return view
     tolerated = {warning.service for warning in view.warnings}
     converged = [
         service
@@ -84,8 +90,9 @@ async def wait(  # noqa: PLR0913 - three are options
     summary = f"verify: revision {view.stack.revision} completed with warnings"
     reporter.progress.done(summary if is_degraded else convergence.converged_summary(converged))
     unchanged = () if deploy is None else deploy.unchanged
-    changed = (service for service in view.services if service.service.name not in unchanged)
-    for line in (*convergence.warnings(converged), *convergence.kill_warnings(changed)):
+    changed = [service for service in view.services if service.service.name not in unchanged]
+    notes = convergence.release_notes(changed)
+    for line in (*notes, *convergence.warnings(converged), *convergence.kill_warnings(changed)):
         output.note(line)
     await warn_of_skipped_nodes(cluster, converged)
     for line in warning_lines(view):
@@ -95,6 +102,7 @@ async def wait(  # noqa: PLR0913 - three are options
         duration = format_duration(watch.ends_at_ns - watch.started_at_ns)
         if watch.can_act:
             output.note(f"revision {watch.revision} is watched for crash loops for {duration}")
+    return view
 
 
 class _Reporter:

@@ -18,6 +18,7 @@ from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.spec.service import DOCKER
 from skep.explain import diff as differ
+from skep.explain.canary import describe_strategy
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.listing.fields import Field, Fields
@@ -93,6 +94,8 @@ def _notes(service: PlannedService) -> Iterator[str]:
         yield "new image from source"
     if service.waits_for:
         yield f"after {', '.join(service.waits_for)}"
+    if service.is_canary and service.new is not None:
+        yield describe_strategy(service.new)
     if service.budget_wait:
         yield f"would wait: {service.budget_wait}"
     if service.is_interrupted:

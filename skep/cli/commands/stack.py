@@ -219,10 +219,10 @@ async def report_and_wait(
         # Managers from earlier releases do not monitor new services.
         is_watched = response.stack.update is not None or not response.created
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
-        await stack_wait.wait(
+        view = await stack_wait.wait(
             cluster, response.stack, limits, stable_s=stable_s, quiet=options.quiet, deploy=response
         )
-        if response.removed:
+        if response.removed and not view.awaiting_promotion:
             removed = {name: name for name in response.removed}
             await service_wait.wait_until_removed(cluster, removed, limits.total_s)
         await storage_notes.print_unmounted(cluster, response.stack.spec)

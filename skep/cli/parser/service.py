@@ -15,6 +15,7 @@ from skep.cli.options import (
     TimedWaitOptions,
     WaitOptions,
 )
+from skep.cli.parser.canary import add_canary_commands
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -139,6 +140,7 @@ def add(service: Subparsers) -> None:
     command(
         service, "wait", "service.wait", ServiceWaitOptions, text, target, wait_only_flags
     ).refs("SERVICE")
+    add_canary_commands(service)
     _add_history_commands(service)
     command(
         service,

@@ -22,7 +22,8 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, ProblemCode
 from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
-from skep.explain import jobs, remedies, state
+from skep.explain import canary, jobs, remedies, state
+from skep.explain.advice import as_advice
 from skep.explain.text import join_names, printable, short_id
 
 # Log lines shown for a failed task. `skep service logs` shows all of them.
@@ -45,6 +46,8 @@ def progress_line(view: ServiceView, stable_s: float = 0.0, tasks: Sequence[Task
         return printable(jobs.progress_text(view))
     if update is not None and is_changing(view) and view.service.budget_wait:
         return printable(f"{name} {view.running}/{view.desired}: {view.service.budget_wait}")
+    if is_changing(view) and (release := canary.describe_progress(view.service)):
+        return printable(f"{name}: {'; '.join((release, *state.problems(view)))}")
     if update is not None and is_changing(view):
         return printable(f"{name}: {_update_text(view, update, tasks)}")
     is_watched = view.is_converged and view.running and stable_s
@@ -105,7 +108,9 @@ def _update_counts(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, 
 
 
 def converged_summary(views: Sequence[ServiceView]) -> str:
-    """Return the summary line for services that have converged."""
+    """Return the summary line for services that have converged or await promotion."""
+    if awaiting := [view.service.name for view in views if view.is_awaiting_promotion]:
+        return f"verify: not released yet; awaiting promotion: {', '.join(awaiting)}"
     if len(views) == 1:
         (view,) = views
         outcome = "completed" if view.phase is Phase.COMPLETED else "converged"
@@ -158,6 +163,20 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
         for problem, names in affected.items()
     ]
     return [printable(f"skep: {line}") for line in lines]
+
+
+def release_notes(views: Iterable[ServiceView]) -> list[str]:
+    """Return the verdicts of promoted releases, and the next steps for the ones that await it."""
+    lines = []
+    for view in views:
+        service = view.service
+        if view.is_awaiting_promotion:
+            lines.append(f"{service.name}: {canary.describe_release(service)}")
+            lines += (f"  warning: {problem}" for problem in state.problems(view))
+            lines += (f"  {as_advice(step).render()}" for step in canary.list_next_steps(service))
+        elif service.is_updated and (verdict := canary.describe_verdict(service)):
+            lines.append(f"{service.name}: {verdict}")
+    return list(map(printable, lines))
 
 
 def kill_warnings(views: Iterable[ServiceView]) -> list[str]:

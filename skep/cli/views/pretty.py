@@ -19,7 +19,7 @@ from skep.domain.spec.imagename import with_digest
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import HealthCheck, Resources, ServiceMode, ServiceSpec, UpdatePolicy
-from skep.explain import datapaths, jobs, state
+from skep.explain import canary, datapaths, jobs, state
 from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
 from skep.explain.interruptions import describe_policy
@@ -82,6 +82,11 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
         yield 0, "Problem", problem
     if service.update is not None:
         yield from _update(service.update)
+        yield (
+            1,
+            "Release",
+            canary.describe_progress(service) or canary.describe_verdict(service) or None,
+        )
         # Slots of a global service are unnamed, and the message already lists their nodes.
         if spec.mode is ServiceMode.REPLICATED:
             yield 1, "Failed slots", ", ".join(map(str, service.update.failed_slots)) or None
@@ -89,6 +94,8 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
         context = (spec, objects.tasks_of(service.id), objects.nodes)
         words = describe_policy(spec.update, *context)
         yield from _policy("UpdateConfig", spec.update, *words)
+        yield 1, "Strategy", canary.describe_strategy(spec) or None
+        yield 1, "Test host", spec.canary.test_host or None
         words = describe_policy(spec.rollback, *context, is_rollback=True)
         yield from _policy("RollbackConfig", spec.rollback, *words)
     yield from _task(spec)

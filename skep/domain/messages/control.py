@@ -326,6 +326,10 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """Descriptions of failed data paths between the service's tasks and possible clients. They do
     not prevent convergence, because no change to the service can repair them.
     """
+    is_awaiting_promotion: bool = False
+    """Whether a canary or blue-green release has started its tasks, and continues only when a user
+    promotes or aborts it.
+    """
 
 
 class StackStatus(enum.Enum):
@@ -397,6 +401,8 @@ class StackView(Struct, frozen=True, kw_only=True):
     """The unmet dependencies that block convergence."""
     services: tuple[ServiceView, ...] = ()
     """The stack's services. Omitted in a `ListServicesResponse`, which already lists them."""
+    awaiting_promotion: tuple[str, ...] = ()
+    """If the stack makes no more progress until a user promotes services, their names."""
 
     def select(self, names: Collection[str]) -> tuple[ServiceView, ...]:
         """Return the stack's services with these names."""

@@ -57,6 +57,8 @@ class PlannedService(Struct, frozen=True, kw_only=True):
     """Whether the service was skipped by the stack's last automatic rollback."""
     budget_wait: str = ""
     """Why the disruption budget would currently keep the update waiting, or "" if it would not."""
+    is_canary: bool = False
+    """Whether the change is a canary or blue-green release."""
 
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):

@@ -10,6 +10,8 @@ const TITLES = {
   rollback: "Roll back",
   "restart-service": "Restart",
   "rollback-stack": "Roll back",
+  promote: "Promote",
+  abort: "Abort",
   start: "Run now",
   availability: "Activate",
 };

@@ -51,7 +51,7 @@ export function stack(main, live, ref) {
 
   function show(details) {
     fill(problem);
-    const may = details.can_deploy ? ["deploy", "rollback-stack", "remove-stack", "rollback", "restart-service", "start", ...live.me.may] : [];
+    const may = details.can_deploy ? ["deploy", "rollback-stack", "remove-stack", "rollback", "promote", "abort", "restart-service", "start", ...live.me.may] : [];
     const rollBack = () => change("Roll back", "rollback-stack", { ref });
     fill(
       actions,

@@ -26,6 +26,7 @@ from tests.sim.checkers.storage import StorageChecker
 from tests.sim.checkers.traffic import TrafficChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.environment.world import World
+from tests.support.canary import track_of
 from tests.support.networks import is_network_row, task_spec, violations
 from tests.support.reservations import reserved
 
@@ -264,6 +265,7 @@ class ClusterChecker:
             sibling
             for sibling in tables.tasks_of_service(task.service_id)
             if sibling.run_slot == task.run_slot and sibling.is_wanted
+            if track_of(tables, sibling) == track_of(tables, task)
         ]
         if len(desired) < 2:
             return

@@ -21,6 +21,7 @@ from skep.netproxy.endpoint_watcher.actor import DIAL_DEADLINE_S
 from skep.netproxy.endpoint_watcher.core.selector import LONGEST_BACKOFF_S, SILENCE_LIMIT_S
 from skep.netproxy.network.core.names import network_of
 from tests.sim.cluster.plane import FakePlane, Kernel, targets
+from tests.support.canary import is_withheld
 
 NetworkAddress = tuple[NetworkId, str]
 """An address on a network."""
@@ -94,7 +95,10 @@ class TrafficChecker:
         task = tables.get(Task, task_id)
         service = tables.get(Service, task.service_id) if task is not None else None
         is_open = service is not None and not service.is_removing
-        if task is not None and is_open and is_serving(task):
+        if task is not None and is_serving(task) and is_withheld(tables, task):
+            left = self._left.setdefault(task_id, Departure(task_id, now, version))
+            self._left_places |= dict.fromkeys(_places(task.attachments), left)
+        elif task is not None and is_open and is_serving(task):
             self._serving[task_id] = task
             self._left.pop(task_id, None)
             for place in _places(task.attachments):

@@ -39,7 +39,7 @@ EDGES = {
 }
 ACTIVE_STATES = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 COMPLETED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
-USER_METHODS = ("UpdateService", "RollbackService", "DeployStack")
+USER_METHODS = ("UpdateService", "RollbackService", "DeployStack", "AbortService")
 
 
 @dataclass
@@ -214,7 +214,8 @@ class UpdateChecker:
         assert after is not None, new
         action = before.policy.failure_action
         if after.state is UpdateState.ROLLBACK_STARTED is not before.state:
-            if action is not FailureAction.ROLLBACK and not self._has_user_request:
+            is_expected = action is FailureAction.ROLLBACK or after.canary is not None
+            if not is_expected and not self._has_user_request:
                 self.fail(f"{context}: the policy's failure action is {action}")
             return
         self._check_failed_slots(new, before, after, tables, context)
@@ -388,6 +389,8 @@ class UpdateChecker:
             # The task exited, a user removed it, or its slot was scaled away.
             floor.is_armed &= new.desired_state is DesiredState.REMOVE
             return
+        if service.update is not None and old.revision in service.update.retired_revisions:
+            return  # The task has already lost its traffic.
         if service.is_removing or new.run:
             # A job's tasks are removed with their run.
             return

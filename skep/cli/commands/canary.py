@@ -1,0 +1,63 @@
+"""`skep service promote` and `skep service abort`."""
+
+from __future__ import annotations
+
+from skep.cli.cluster import service_wait, session, stack_wait
+from skep.cli.parser.canary import CanaryOptions
+from skep.cli.terminal import output
+from skep.client import Cluster, RolledBack
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
+from skep.explain.text import printable
+
+
+@session.on_cluster
+async def promote(cluster: Cluster, options: CanaryOptions) -> None:
+    """Promote a release, and wait for it and for the rest of its stack's deploy."""
+    stack = await _find_deploying_stack(cluster, options.ref)
+    service = await cluster.services.promote(options.ref, revision=options.revision)
+    print(service.name, flush=True)
+    if options.detach:
+        return
+    if stack is None:
+        await _converge(cluster, service, options)
+        return
+    limits = await service_wait.compute_limits(cluster, options.timeout, stack.spec.services)
+    await stack_wait.wait(cluster, stack, limits, stable_s=0.0, quiet=options.quiet)
+
+
+@session.on_cluster
+async def abort(cluster: Cluster, options: CanaryOptions) -> None:
+    """Abort a release, and wait until it and the rest of its stack's deploy are rolled back."""
+    stack = await _find_deploying_stack(cluster, options.ref)
+    service = await cluster.services.abort(options.ref, revision=options.revision)
+    print(service.name, flush=True)
+    if options.detach:
+        return
+    if stack is not None:
+        limits = await service_wait.compute_limits(cluster, options.timeout, stack.spec.services)
+        try:
+            await cluster.stacks.wait(stack.id, timeout_s=limits.total_s)
+        except RolledBack as error:
+            update = (await cluster.stacks.get(stack.id)).update
+            if update is not None and update.state.is_paused:
+                raise
+            output.note(printable(str(error)))
+        service = (await cluster.services.get(service.id)).service
+    await _converge(cluster, service, options)
+
+
+async def _converge(cluster: Cluster, service: Service, options: CanaryOptions) -> None:
+    limits = await service_wait.compute_limits(cluster, options.timeout, [service.spec])
+    revisions = {service.id: service.revision}
+    await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
+
+
+async def _find_deploying_stack(cluster: Cluster, ref: str) -> Stack | None:
+    """Return the service's stack if a deploy in progress includes the service."""
+    service = (await cluster.services.get(ref)).service
+    stack = None if service.stack_id is None else await cluster.stacks.get(service.stack_id)
+    if stack is None or stack.update is None or stack.update.state is not UpdateState.UPDATING:
+        return None
+    return stack if any(change.name == service.name for change in stack.update.services) else None

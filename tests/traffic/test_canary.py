@@ -1,0 +1,159 @@
+"""Manual canary and blue-green releases, with real tasks and routers on both data planes."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from skep.cli.errors import Exit
+from skep.domain.base import replace
+from skep.domain.spec.service import HttpRoute
+from tests.support.local_cluster import eventually, kill_pid
+from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(scope="module", params=["relay", "kernel"])
+def site(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Site]:
+    with routed_cluster(request.param, tmp_path_factory.mktemp("canary")) as running:
+        yield running
+
+
+def web(host: str, version: str, **canary: Any) -> dict[str, Any]:
+    deploy = {"replicas": 2, "update_config": {"monitor": "1s", "x-canary": canary}}
+    return app(version) | {"x-http": [host, f"{host}/api"], "deploy": deploy}
+
+
+def deploy(site: Site, stack: str, *flags: str, **services: dict[str, Any]) -> str:
+    result = site.deploy(stack, *flags, **services)
+    assert result.returncode == 0, result.stderr
+    site.net.settle()
+    return result.stdout + result.stderr
+
+
+def test_quiet_site_gives_the_canary_its_share_while_other_routes_change(site: Site) -> None:
+    """Five requests between changes equal one request per second and a change every 5 s."""
+    router, other = site.routers[0], app("other") | {"x-http": "other0.test"}
+    for version in ("old", "new"):
+        deploy(site, "quiet", web=web("quiet.test", version, share="10%"), other=other)
+    spec, seen = site.sdk.services.get("quiet_other").service.spec, Counter[str]()
+    for number in range(1, 61):
+        host = f"other{number}.test"
+        site.sdk.services.update(spec.name, replace(spec, routes=(HttpRoute(host=host),)))
+        eventually(lambda: Browser(host).get(router).version == "other", WAIT_S)  # noqa: B023
+        seen.update(Browser("quiet.test").get(router).version for _ in range(5))
+    # The mean is 30, and the standard deviation is 4.6.
+    assert seen.keys() == {"old", "new"}
+    assert 10 <= seen["new"] <= 52, seen
+
+
+def test_death_of_the_only_canary_task_rolls_back_without_404_or_503(site: Site) -> None:
+    deploy(site, "dies", web=web("dies.test", "old"))
+    statuses = Counter[int]()
+
+    def visit() -> int:
+        responses = [Browser("dies.test").get(router) for router in site.routers]
+        statuses.update(response.status for response in responses)
+        return next((response.pid for response in responses if response.version == "new"), 0)
+
+    eventually(lambda: all(Browser("dies.test").get(at).pid for at in site.routers), WAIT_S)
+    with ThreadPoolExecutor() as pool:
+        release = web("dies.test", "new", steps=["25% for 10m"])
+        deploying = pool.submit(site.deploy, "dies", web=release)
+        while not (pid := visit()):
+            assert not deploying.done(), deploying.result()
+        kill_pid(pid)
+        while not deploying.done():
+            visit()
+    assert deploying.result().returncode == Exit.ROLLED_BACK
+    assert "of the new revision failed" in deploying.result().stderr
+    # Only a router's idle connection to the killed task can fail a request.
+    assert statuses.keys() <= {200, 502}, statuses
+    assert statuses[502] <= len(site.routers), statuses
+
+
+def test_browser_stays_on_one_revision_on_every_node_until_the_abort(site: Site) -> None:
+    browsers = [Browser("sticky.test") for _ in range(40)]
+
+    def find_on_canary() -> set[Browser]:
+        site.net.settle()
+        versions = {
+            browser: {
+                browser.get(at, path).version for at in site.routers for path in ("/", "/api")
+            }
+            for browser in browsers
+        }
+        assert all(seen in ({"old"}, {"new"}) for seen in versions.values()), versions
+        return {browser for browser, seen in versions.items() if seen == {"new"}}
+
+    for version in ("old", "new"):
+        deploy(site, "sticky", web=web("sticky.test", version, share="25%"))
+    first = find_on_canary()
+    site.cluster.skep("service", "update", "--canary-share", "75", "sticky_web")
+    assert set() < first < find_on_canary() < set(browsers)
+    site.cluster.skep("service", "abort", "sticky_web")
+    assert find_on_canary() == set()
+
+
+def test_blue_green_is_reachable_only_at_its_test_addresses_until_promoted(site: Site) -> None:
+    port, digest = site.net.port(), base64.b64encode(hashlib.sha1(b"secret").digest()).decode()
+    login = f"Basic {base64.b64encode(b'anna:secret').decode()}"
+
+    def blue(version: str) -> dict[str, Any]:
+        labels = {
+            "traefik.http.routers.blue.rule": "Host(`blue.test`)",
+            "traefik.http.routers.blue.middlewares": "auth",
+            "traefik.http.middlewares.auth.basicauth.users": f"anna:{{SHA}}{digest}",
+        }
+        settings = {"test_host": "next.blue.test", "keep_old": "1s"}
+        update = {"monitor": "1s", "x-strategy": "blue-green", "x-canary": settings}
+        deployment = {"replicas": 2, "labels": labels, "update_config": update}
+        return app(version) | {"ports": [f"{port}:{TARGET}"], "deploy": deployment}
+
+    def by_host(host: str) -> set[str]:
+        return {Browser(host, Authorization=login).get(at).version for at in site.routers * 20}
+
+    def by_name(name: str) -> set[str]:
+        return {body.split()[0] for body in agent.do("fetch", host=name, port=TARGET, count=8)}
+
+    def in_production() -> set[str]:
+        by_port = {Browser("", port).get(at).version for at in site.routers * 10}
+        return by_host("blue.test") | by_port | by_name("web") | by_name("tasks.web")
+
+    deploy(site, "blue", web=blue("old"), legacy=app("legacy"))
+    agent = site.net.agent("blue_default")
+    before = agent.names("tasks.web")
+    output = deploy(site, "blue", "--prune", web=blue("new"))
+    assert "not released yet; awaiting promotion: blue_web" in output
+    assert "skep service promote blue_web" in output
+    assert in_production() == {"old"}
+    assert agent.names("tasks.web") == agent.names("members.web") == before
+    assert by_host("next.blue.test") == by_name("canary.web") == {"new"}
+    assert Browser("next.blue.test").get(site.routers[0]).status == 401
+    assert by_name("legacy") == {"legacy"}
+    with ThreadPoolExecutor() as pool:
+        promoting = pool.submit(site.cluster.skep, "service", "promote", "blue_web")
+        while not promoting.done():
+            assert by_host("blue.test") <= {"old", "new"}
+        promoting.result()
+    assert in_production() == {"new"}
+    site.sdk.wait_removed(["blue_legacy"], timeout_s=WAIT_S)
+
+
+def test_service_without_routes_gets_its_share_by_task_count(site: Site) -> None:
+    port, deployment = site.net.port(), web("", "", share="50%")["deploy"]
+    for version in ("old", "new"):
+        service = app(version) | {"ports": [f"{port}:{TARGET}"], "deploy": deployment}
+        output = deploy(site, "plain", web=service)
+    assert "only health is judged" in output
+    tasks = {Browser("", port).get(at) for at in site.routers * 30}
+    assert sorted(task.version for task in tasks) == ["new", "old"]
