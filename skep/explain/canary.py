@@ -54,7 +54,10 @@ def describe_release(service: Service) -> str:
 
 def describe_progress(service: Service) -> str:
     """Return `describe_release` along with the latest numbers of an automatic canary."""
-    return describe_release(service)
+    text, canary = describe_release(service), service.canary
+    if not text or canary is None or canary.analysis is None or canary.is_held:
+        return text
+    return "; ".join(filter(None, (text, canary.analysis.summary)))
 
 
 def describe_verdict(service: Service) -> str:

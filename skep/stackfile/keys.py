@@ -88,6 +88,9 @@ def item_section(name: str, value_type: Type, path: str = "") -> Section:
     )
 
 
+# Ignoring these keys would release a canary to all users.
+_MISPLACED_STRATEGY = dict.fromkeys(("x-strategy", "x-canary"), "move it to deploy.update_config")
+
 TOP = Section(
     "the file",
     supported=_set("version name services networks volumes configs secrets x-engine x-previews")
@@ -105,6 +108,7 @@ SERVICE = _options(
     "container_name external_links links x-engine x-template",
     "build cgroupns_mode gpus label_file tmpfs volumes_from",
     unsupported=_unsupported("models provider")
+    | _MISPLACED_STRATEGY
     | {
         "credential_spec": "it is specific to Windows, and nodes run Linux",
         "cpu_count": "use deploy.resources.limits.cpus",
@@ -141,7 +145,7 @@ RETENTION = _options("x-backup.keep")
 DEPLOY = _options(
     "deploy",
     "x-on-disconnect",
-    unsupported={"x-autoscale": "move it up one level, next to 'deploy'"},
+    unsupported={"x-autoscale": "move it up one level, next to 'deploy'"} | _MISPLACED_STRATEGY,
 )
 # The sections of a service that are read generically from their option types, by path.
 SECTIONS = {
@@ -156,6 +160,9 @@ SECTIONS = {
         "deploy.resources.limits",
     )
 }
+SECTIONS["deploy.update_config"] = _options(
+    "deploy.update_config", unsupported={"x-blue-green": "use 'x-strategy: blue-green'"}
+)
 SECTIONS["deploy.resources.reservations"] = Section(
     "reservations",
     supported=_set("cpus memory"),

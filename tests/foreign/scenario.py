@@ -118,6 +118,8 @@ def nodes_and_services() -> list[dict[str, Any]]:
         ),
         read("GetService", {"ref": "$web"}, {"running": "3"}),
         write("RollbackService", {"ref": "web"}, {"revision": "3"}),
+        write("PromoteService", {"ref": "web"}, fails="FAILED_PRECONDITION"),
+        write("AbortService", {"ref": "web"}, fails="FAILED_PRECONDITION"),
         read("ListRevisions", {"service": "web"}, {"revisions": [{"number": "1"}]}),
         read("GetService", {"ref": "web"}, running),
         call(

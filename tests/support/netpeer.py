@@ -343,6 +343,11 @@ class Commands:
     def do_greet(self, host: str, port: int, count: int = 1) -> list[list[str]]:
         return [greet(address(host), port) for _ in range(count)]
 
+    def do_fetch(self, host: str, port: int, count: int = 1) -> list[str]:
+        """Send plain HTTP requests, and return the response bodies."""
+        responses = (self.do_intrude(address(host), port, False, TIMEOUT_S) for _ in range(count))
+        return [response.partition("\r\n\r\n")[2] for response in responses]
+
     def do_touch(self, host: str, port: int, timeout_s: float = 2.0) -> None:
         """Connect and wait for the greeting, since something other than a peer may accept too."""
         dial(host, port, timeout_s=timeout_s)[0].close()

@@ -14,6 +14,7 @@ from skep.domain.base import Struct, replace
 from skep.domain.identity import Role
 from skep.domain.messages.catalog import RunBackupRequest
 from skep.domain.messages.control import (
+    AbortServiceRequest,
     CreateNetworkRequest,
     CreateServiceRequest,
     DeployStackRequest,
@@ -22,6 +23,7 @@ from skep.domain.messages.control import (
     ListStackRevisionsRequest,
     OverrideBudgetRequest,
     PauseJobRequest,
+    PromoteServiceRequest,
     RemoveRequest,
     RestartTaskRequest,
     RollbackServiceRequest,
@@ -175,6 +177,8 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "UpdateService": UpdateServiceRequest(
                     request_id="", ref="bank_web", spec=scaled_down, version=version
                 ),
+                "PromoteService": PromoteServiceRequest(request_id="", ref="bank_web"),
+                "AbortService": AbortServiceRequest(request_id="", ref="bank_web"),
                 "RollbackService": RollbackServiceRequest(request_id="", ref="bank_web"),
                 "RestartTask": RestartTaskRequest(request_id="", ref=task),
                 "OverrideBudget": OverrideBudgetRequest(request_id="", ref="bank_web"),

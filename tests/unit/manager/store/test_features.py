@@ -26,10 +26,11 @@ from tests.unit.manager.store.test_store import add, with_store
 NEW_ROWS = (
     BackupSettings(id=SETTINGS_ID),
     with_value(service("s2", "db"), "spec.backup", BackupSpec()),
+    with_value(service("s2", "db"), "spec.canary.share", 10),
 )
 
 
-@pytest.mark.parametrize("row", NEW_ROWS, ids=("table", "field"))
+@pytest.mark.parametrize("row", NEW_ROWS, ids=("table", "field", "canary"))
 def test_new_data_waits_for_all_managers(row: Object) -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         await store.update(add(Cluster(id="cluster", feature_level=1)))
