@@ -42,6 +42,7 @@ from skep.netproxy.adapters.options import (
 )
 from skep.netproxy.core import traffic
 from skep.netproxy.core.dataplane import Dataplane
+from skep.netproxy.core.holding import Holder
 from skep.netproxy.core.probes import Prober
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.dns.adapters.client import DnsClient
@@ -79,7 +80,7 @@ log = logging.getLogger("skep.netproxy")
 # Long enough for in-flight requests to finish, even on a busy machine. If connections stay open,
 # published ports are unavailable for this long.
 DRAIN_S = 2.0
-# Stall detection is not urgent, because this process forwards no traffic.
+# Stall detection is not urgent, because this process forwards only held connections.
 STALLS_PERIOD_S = 1.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -163,11 +164,11 @@ async def serve(options: Options) -> int:
     )
     supervisor = Supervisor(env, "netproxy", (watcher,), on_failure)
     metrics = Metrics(progress, relay, supervisor, plane.stats)
-    REGISTRY.register(metrics)
-    _serve_metrics(options, credentials)
+    _serve_metrics(options, credentials, metrics)
     watch = telemetry.watch_loop(env, STALLS_PERIOD_S)
-    supervisor.start()
     router = await _serve_router(options, network, plane, metrics)
+    network.holder.create = partial(_start_holder, env, plane, relay, router, progress, post)
+    supervisor.start()
 
     _connect_checks(network, plane.host, partial(post, RetryReached()))
     background = (
@@ -206,6 +207,22 @@ async def serve(options: Options) -> int:
     disk.close()
     log.info("netproxy=%s state=stopped", env.node)
     return 1 if failures else 0
+
+
+def _start_holder(  # noqa: PLR0913 - part of the process's object graph
+    env: Env,
+    plane: _Plane,
+    relay: Relay,
+    router: RouterServer | None,
+    progress: Progress,
+    post: Callable[[Message], None],
+) -> Holder:
+    from skep.netproxy.adapters import sleep
+
+    sockets = sleep.create_sockets(env, plane.dataplane, relay, router)
+    monitor = sleep.start_monitor(env, relay.config.node_id, sockets, progress, post)
+    REGISTRY.register(sleep.HolderMetrics(monitor))
+    return monitor
 
 
 def _boot_id(options: Options) -> str:
@@ -261,7 +278,8 @@ def _traffic(stats: Callable[[], Stats], relay: Relay) -> Iterator[TrafficCount]
     return itertools.chain(traffic.kernel_counts(stats()), traffic.relay_counts(relayed))
 
 
-def _serve_metrics(options: Options, credentials: Credentials) -> None:
+def _serve_metrics(options: Options, credentials: Credentials, metrics: Metrics) -> None:
+    REGISTRY.register(metrics)
     telemetry.serve(options.metrics, credentials)
     telemetry.watch_certificate(credentials)
     telemetry.watch_records(lambda: quarantine.count((Path(options.state_dir),)))

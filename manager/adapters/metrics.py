@@ -107,6 +107,7 @@ class ManagerCollector(Collector):
         yield _last_runs(services)
         yield autoscaling_metric(services)
         yield from _canaries(services)
+        yield _sleeping(services)
         yield from certificate_metrics(tables)
         yield from backup_metrics(tables, time.time_ns())
         dispatcher = self._node.leader.dispatcher
@@ -224,6 +225,16 @@ def _canaries(services: Iterable[Service]) -> Iterable[GaugeMetricFamily]:
             share.add_metric([service.name], service.canary.share / 100)
             awaiting.add_metric([service.name], service.is_awaiting_promotion)
     return share, awaiting
+
+
+def _sleeping(services: Iterable[Service]) -> Metric:
+    gauge = GaugeMetricFamily(
+        "skep_service_sleeping", "Whether the service has scaled to zero.", labels=["service"]
+    )
+    for service in services:
+        if service.spec.can_sleep:
+            gauge.add_metric([service.name], service.is_sleeping)
+    return gauge
 
 
 def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:

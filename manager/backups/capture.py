@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import BackupJob
 from skep.domain.rows.backups import BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.nodes import Node, NodeState
@@ -46,12 +46,23 @@ class VolumeCapture:
 
     async def lock(self) -> NodeId:
         """Wait until the copy can be saved, lock its volume, and return the node that saves it."""
-        copy, _, _ = await self.context.wait_for(self._plan, READY_LIMIT_S)
+        copy, _, _ = await self.context.wait_for(self._plan, READY_LIMIT_S + await self._wake())
         volume_id = copy.volume.id
         await self.context.commit(
             lambda tx: holds.lock_volume(tx, volume_id, self.run_id, "backed up")
         )
         return self._plan()[1]
+
+    async def _wake(self) -> float:
+        """Keep the service awake if commands will run in it. Return the seconds to allow for it."""
+        copy = self._find_copy()
+        if copy is None or (policy := copy.service.spec.autoscale) is None or policy.min_replicas:
+            return 0.0
+        # The files of a sleeping service are consistent without `before` and `after` commands.
+        if copy.spec.dump or not copy.service.is_sleeping:
+            name = copy.service.name
+            await self.context.commit(lambda tx: runs.keep_awake(tx, self.series_id, name))
+        return policy.wake_timeout_ns / SECOND_NS
 
     async def save(self, location: RepositoryLocation) -> Captured:
         """Run the `before` commands, stop the tasks if required, and save a snapshot."""
@@ -128,6 +139,8 @@ class VolumeCapture:
             raise BackupFailed("no service uses the volume anymore")
         view, now_ns = context.view, context.store.wall_ns
         node_id, job = sources.plan_job(view, copy, self.run_id, context.backend.is_connected)
+        if job.command:
+            sources.check_awake(view, copy, now_ns)
         if copy.spec.stop and (
             reason := holds.hold_blocker(view, copy.volume, now_ns, copy.node_id)
         ):

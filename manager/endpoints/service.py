@@ -12,6 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 from skep.api import codec
@@ -29,6 +30,7 @@ from skep.domain.messages.endpoints import (
     RouterFiles,
 )
 from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
+from skep.domain.messages.sleep import ActivityReport, ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Secret, Service, Task
@@ -37,6 +39,7 @@ from skep.manager.endpoints.core.errors import limit_errors
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.manager.endpoints.core.path_reports import is_behind_nat, sanitize_report
 from skep.manager.endpoints.core.routers import Routers
+from skep.manager.endpoints.core.sleep import sanitize_activity
 from skep.manager.rpc.errors import already_exists, duplicate_error
 from skep.manager.rpc.handshake import receive_handshake
 from skep.manager.services.mesh import list_manager_addresses
@@ -94,6 +97,8 @@ class _Subscriber:
     paths: PathReport = NO_FAILURES
     suspects: PathSuspects = field(default_factory=PathSuspects)
     is_behind_nat: bool = False
+    can_hold: bool = False
+    activity: tuple[ServiceActivity, ...] = ()
 
     @property
     def key(self) -> SubscriberKey:
@@ -189,6 +194,8 @@ class EndpointServer:
                 is_at_node_address=self._is_at_node_address(subscriber),
                 paths=subscriber.paths,
                 is_behind_nat=subscriber.is_behind_nat,
+                can_hold=subscriber.can_hold,
+                activity=subscriber.activity,
             )
             for subscriber in self._subscribers.values()
         )
@@ -311,6 +318,7 @@ class EndpointServer:
         subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
         subscriber.address, subscriber.boot_id = address, header.boot_id
         subscriber.is_behind_nat = is_behind_nat(address, peer_host(stream.peer))
+        subscriber.can_hold = header.can_hold
         has_router = self._routers.files_for(header.node_id) is not None
         # If no service has labels, there are no labels to send to a node that runs a router.
         subscriber.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
@@ -407,6 +415,8 @@ class EndpointServer:
                     self._record_progress(subscriber, message.applied)
                 if message.paths is not None:
                     self._record_paths(subscriber, message.paths)
+                if message.activity is not None:
+                    self._record_activity(subscriber, message.activity)
                 if (size := len(frame)) > LARGE_FRAME_BYTES:
                     del frame, message
                     await self._env.clock.sleep(size / READ_BYTES_PER_S)
@@ -434,6 +444,14 @@ class EndpointServer:
         previous, subscriber.paths = subscriber.paths, sanitize_report(self._store.tables, report)
         # Other changes can wait for the periodic report to the leader.
         if subscriber.paths.failures and not previous.failures:
+            self.on_progress()
+
+    def _record_activity(self, subscriber: _Subscriber, report: ActivityReport) -> None:
+        has_router = self._routers.files_for(subscriber.node_id) is not None
+        is_visible = partial(self.feed.is_visible, subscriber.node_id, has_router=has_router)
+        activity = sanitize_activity(self._store.tables, subscriber.node_id, report, is_visible)
+        if activity != subscriber.activity:
+            subscriber.activity = activity
             self.on_progress()
 
     def _on_diagnosis(self, subscriber: _Subscriber, diagnosis: Diagnosis) -> None:

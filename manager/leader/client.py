@@ -13,6 +13,7 @@ from functools import partial
 
 from skep.domain.base import NodeId
 from skep.domain.identity import FORWARDED
+from skep.domain.messages.managers import NetproxyProgress
 from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.store.store import Store
@@ -62,6 +63,8 @@ class LeaderClient:
         self.links: Transport | None = None
         # On the leader, returns the node IDs of the managers that do not respond to it.
         self.unreachable_managers: Callable[[], frozenset[str]] = frozenset
+        # On the leader, called with each manager's report on its netproxies.
+        self.on_netproxies: Callable[[NodeId, tuple[NetproxyProgress, ...]], None] | None = None
         self._env = env
         self._channels: dict[str, Channel] = {}
         self._pool = ChannelPool(env)

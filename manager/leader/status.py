@@ -62,6 +62,8 @@ class StatusReporter(Actor[Hashable]):
         """Send one report."""
         leader, progress = self._leader, self._endpoints.progress()
         if leader.is_leader:
+            if leader.on_netproxies is not None:
+                leader.on_netproxies(self._me, progress)
             if leader.dispatcher is not None:
                 verdict = leader.dispatcher.netproxies_reported(self._me, progress)
                 self._endpoints.handle_duplicates(verdict)
@@ -106,6 +108,8 @@ class StatusReporter(Actor[Hashable]):
         if self._leader.dispatcher is None:
             raise failed_precondition("this manager is not the leader")
         self._feature_levels[report.node_id] = report.feature_level
+        if self._leader.on_netproxies is not None:
+            self._leader.on_netproxies(report.node_id, report.netproxies)
         suspects = self._leader.dispatcher.paths.suspects
         verdict = await self._leader.dispatcher.manager_reported(report)
         response = ManagerReportResponse(term=self._leader.term, copies=verdict, suspects=suspects)

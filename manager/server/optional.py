@@ -43,6 +43,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("analysis", _create_canary_judge, {Service: lambda service: service.canary}),
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
+        defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
         defer("moves", _create_mover, {VolumeMove: lambda move: not move.is_finished}),
         defer("reboots", _create_reboot_driver, {Reboot: lambda reboot: not reboot.is_finished}),
         defer("rebalance", _create_rebalancer, {Rebalance: bool}),
@@ -83,6 +84,12 @@ def _create_autoscaler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.autoscaler.actor import Autoscaler
 
     return Autoscaler(execs, keys, term)
+
+
+def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.sleep.actor import SleepController
+
+    return SleepController(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_mover(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

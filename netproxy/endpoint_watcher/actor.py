@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from skep.api import codec
 from skep.domain.address import KnownManagers
@@ -23,6 +23,7 @@ from skep.domain.messages.endpoints import (
     NetproxyMessage,
     NetworkQuery,
 )
+from skep.domain.messages.sleep import ActivityReport
 from skep.domain.rows.datapaths import PathReport, PathSuspects
 from skep.errors import DUPLICATE, CallError, Code, Rejected, Retryable, StreamBroken
 from skep.netproxy.core.dataplane import Network, mark_all_ports
@@ -43,6 +44,8 @@ DIAL_DEADLINE_S = 2.0
 SAVE_PERIOD_S = 1.0
 # Frames are handled immediately. A manager that sends faster is subject to backpressure.
 INBOX_LIMIT = 64
+# Activity is repeated, because a manager that lags discards the entries that it cannot verify yet.
+ACTIVITY_PERIOD_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +86,20 @@ class RootDropped:
     """
 
 
-Message = StreamOpened | FrameReceived | StreamEnded | DeadlineReached | RetryReached | RootDropped
+@dataclass(frozen=True, slots=True)
+class ActivityChanged:
+    """`Progress.activity` has changed."""
+
+
+Message = (
+    StreamOpened
+    | FrameReceived
+    | StreamEnded
+    | DeadlineReached
+    | RetryReached
+    | RootDropped
+    | ActivityChanged
+)
 
 
 def make_mailbox() -> Mailbox[Message]:
@@ -115,6 +131,8 @@ class Progress:
     """Whether a manager has rejected this machine as a copy of its node since the last frame."""
     errors: tuple[str, ...] = ()
     streams: int = 0
+    activity: ActivityReport = field(default_factory=ActivityReport)
+    """The connection holder's latest report. Send `ActivityChanged` after setting it."""
 
 
 class EndpointWatcher(Actor[Message]):
@@ -137,6 +155,7 @@ class EndpointWatcher(Actor[Message]):
         self._selector = selector.ManagerSelector(self._managers, env.fork_rng("netproxy"))
         self._outbox: Mailbox[NetproxyMessage] | None = None
         self._reported_paths = PathReport()
+        self._reported_activity, self._activity_due_at = ActivityReport(), 0.0
         self._save_requested = asyncio.Event()
         self._last_save_error = ""
         self._receiver: asyncio.Task[None] | None = None
@@ -195,6 +214,13 @@ class EndpointWatcher(Actor[Message]):
                 reason = "the root certificate was replaced"
                 number = self._selector.number
                 await self._step_selector(selector.StreamFailed(now, number, reason))
+        self._report_activity(now)
+
+    def _report_activity(self, now: float) -> None:
+        report = self._progress.activity
+        if report != self._reported_activity or (report.services and now >= self._activity_due_at):
+            self._reported_activity, self._activity_due_at = report, now + ACTIVITY_PERIOD_S
+            self._send(NetproxyMessage(activity=report))
 
     # ------------------------------------------------------------------------- state machines
 
@@ -292,18 +318,19 @@ class EndpointWatcher(Actor[Message]):
         await self.mailbox.put(StreamEnded(number, f"{address}: {reason}"))
 
     async def _on_opened(self, stream: Stream) -> None:
-        # Holds one request, and the latest acknowledgment, path report and diagnosis.
+        # Holds one request, and the latest acknowledgment, path report, activity and diagnosis.
         self._outbox = Mailbox(
             "netproxy-outbox",
-            4,
+            5,
             Overflow.COALESCE,
             key=lambda message: (
                 message.follow is None,
                 message.applied is None,
                 message.paths is None,
+                message.activity is None,
             ),
         )
-        self._reported_paths = PathReport()
+        self._reported_paths, self._reported_activity = PathReport(), ActivityReport()
         self._sender = self.env.spawn("netproxy-writer", _send_all(stream, self._outbox))
         self._progress.is_connected = True
         await self._step_table(endpoints.StreamOpened())
@@ -321,6 +348,7 @@ class EndpointWatcher(Actor[Message]):
             instance_id=self._identity.instance_id,
             address=self._identity.address,
             boot_id=self._identity.boot_id,
+            can_hold=True,
             has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 

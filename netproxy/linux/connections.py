@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from skep.netproxy.core.addressing import TASK_DNS
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
     Netlink,
@@ -205,6 +206,7 @@ def _is_busy(address: str, select: SelectClients) -> bool:
             for sock in _sockets(netlink, OPEN, address)
             if sock.port in ports
             and (address or not sock.is_internal)
+            and sock.host != TASK_DNS[0]  # The task is the client of a held connection.
             and has_work(sock) is not False
         ]
     ambiguous: dict[int, set[int]] = {}
@@ -213,6 +215,22 @@ def _is_busy(address: str, select: SelectClients) -> bool:
             return True
         ambiguous.setdefault(sock.family, set()).add(sock.inode)
     return any(_is_any_unanswered(family, inodes) for family, inodes in ambiguous.items())
+
+
+def list_clients(address: str) -> tuple[bool, list[Connection]]:
+    """Return whether a task listens on any port, and its inbound connections. Raises OSError.
+
+    The task is the one with `address`, or else the owner of the current namespace.
+    """
+    with contextlib.closing(Netlink(NETLINK_SOCK_DIAG)) as netlink:
+        listeners = [s for s in _sockets(netlink, (LISTENING,), "") if s.host != TASK_DNS[0]]
+        ports = {sock.port for sock in listeners}
+        clients = [
+            sock
+            for sock in _sockets(netlink, OPEN, address)
+            if sock.port in ports and (address or not sock.is_internal)
+        ]
+    return any(address in ("", sock.host) for sock in listeners), clients
 
 
 def list_connections() -> list[Connection]:

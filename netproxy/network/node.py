@@ -51,6 +51,7 @@ from skep.netproxy.network.core.names import ZoneBuilder, lookup
 from skep.netproxy.network.core.own_names import OwnZones
 from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.explain import NameDiagnoser
+from skep.netproxy.network.holding import LazyHolder
 from skep.netproxy.network.saved import (
     ATTACHMENTS_FILE,
     ATTACHMENTS_FORMAT,
@@ -133,6 +134,7 @@ class NodeNetwork:
         self.checks = DriftChecker(env, plane)
         self.dead_nodes = DeadNodeProber(env, self._node_id, plane)
         self.paths = PathMonitor(env, self._node_id)
+        self.holder = LazyHolder(self.attached, self._results)
         # Called with each snapshot, as part of applying it.
         self.on_applied: Callable[[ClusterSnapshot], Awaitable[None]] | None = None
         self.find_warnings: Callable[[], Awaitable[tuple[str, ...]]] | None = None
@@ -157,6 +159,9 @@ class NodeNetwork:
                 raise Retryable("waiting for the worker to reattach the running tasks")
             self._has_snapshot = True
             problems = await self._reattach()
+            self._snapshot = await self.holder.divert(self._snapshot)
+            snapshot = replace(snapshot, services=self._snapshot.services)
+            problems += self.holder.errors
             self._has_idle_network = False
             # Update the data plane and DNS concurrently, so that one cannot delay the other.
             applying = self._env.spawn("plane", _outcome(self._plane.apply(self._snapshot)))
@@ -251,6 +256,7 @@ class NodeNetwork:
             await self._save()
             result = await self._plane.attach(request, self._snapshot)
             self._results[request.task_id] = result
+            await self.holder.sync_tasks()
             self.paths.set_snapshot(self._snapshot)
             errors = await self._apply_names()
             scope = self._dns.scope_id(attached)
@@ -364,6 +370,7 @@ class NodeNetwork:
         # Update DNS first, because an open socket would keep the namespace alive.
         with contextlib.suppress(Retryable):
             await self._apply_names()
+        await self.holder.sync_tasks()
         await self._plane.detach(task_ids)
         for task_id in task_ids:
             self._leaving.pop(task_id, None)

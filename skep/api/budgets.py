@@ -22,6 +22,7 @@ from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
 from skep.domain.messages.paths import PATHS_LIMIT
 from skep.domain.messages.preflight import CHECKS_LIMIT
+from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
 from skep.domain.rows.datapaths import CHECKED_PATHS_LIMIT, REPORTED_FAILURES_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
@@ -198,6 +199,9 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "address": WORD,
         "boot_id": WORD,
     },
+    "ActivityReport": {"services": Budget(items=REPORTED_SERVICES_LIMIT)},
+    "ServiceActivity": {"service_id": WORD, "tasks": Budget(items=REPORTED_TASKS_LIMIT)},
+    "TaskActivity": {"task_id": WORD},
     "NetproxyApplied": {"errors": LINES},
     "PathReport": {"failures": Budget(items=REPORTED_FAILURES_LIMIT)},
     "PathCheck": {

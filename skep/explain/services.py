@@ -5,7 +5,7 @@ The findings cover failing slots, the update, published ports, and the affected 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -21,7 +21,7 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
-from skep.explain import canary, remedies, slots, state
+from skep.explain import canary, remedies, sleep, slots, state
 from skep.explain.advice import (
     Action,
     Advice,
@@ -124,7 +124,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         findings = [
             Observation(subject="service", message=what) for what in state.problems(inputs.view)
         ]
-    findings += path_findings(inputs.view)
+    findings += [*path_findings(inputs.view), *_sleep_findings(inputs)]
     is_healthy = inputs.view.is_converged and not findings
     summary = _summary(inputs, is_healthy=is_healthy)
     if (leader := find_leader(inputs.tasks)) is not None:
@@ -190,6 +190,7 @@ def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
     if not view.desired:
         is_global = service.spec.mode is ServiceMode.GLOBAL
         state_text = "no eligible nodes" if is_global else "scaled to 0"
+        state_text = "sleeping" if service.is_sleeping else state_text
         text = f"{inputs.name}: {state_text}, revision {service.revision}"
     if is_healthy:
         update = service.update
@@ -286,6 +287,14 @@ def _node_name(inputs: DiagnosisInput, task: Task) -> str:
 
 
 # ------------------------------------------------------------------------------- update
+
+
+def _sleep_findings(inputs: DiagnosisInput) -> Iterator[Observation]:
+    if failure := sleep.find_recent_failure(inputs.service, inputs.now_ns):
+        age = format_duration(inputs.now_ns - failure.at_ns)
+        yield Observation("wake-up", f"{age} ago, {failure.message}", sleep.FAILURE_ADVICE)
+    if blocker := sleep.describe_blocker(inputs.service):
+        yield Observation("autoscaling", blocker)
 
 
 def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:

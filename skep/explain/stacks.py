@@ -63,6 +63,9 @@ def status_line(view: StackView) -> tuple[str, str]:
         return (
             ("", "Stopped") if is_all else (severity, f"{status}; stopped: {join_names(stopped)}")
         )
+    sleeping = [service.name for service in continuous if service.is_sleeping]
+    if sleeping and view.status is StackStatus.CONVERGED:
+        title += f"; sleeping: {join_names(sleeping)}"
     match view.status:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
             return severity, title

@@ -40,6 +40,12 @@ PHASES = {
     Phase.RUNNING: PhaseText("busy", "Running", "running"),
     Phase.WAITING: PhaseText("", "Waiting", "waiting"),
 }
+# Sleeping is not a phase, because clients of earlier releases could not decode it.
+_ASLEEP = {
+    Phase.STARTING: ("good", "Sleeping"),
+    Phase.CONVERGED: ("good", "Sleeping"),
+    Phase.ROLLED_BACK: ("busy", "Sleeping, rolled back"),
+}
 # In these phases, the update's reason is shown before the problems of individual slots.
 _WITH_REASON = (
     Phase.PAUSED,
@@ -80,6 +86,8 @@ def describe_service(view: ServiceView) -> Description:
         return Description("", "Exited", "")  # The tasks ran once, as intended.
     if view.phase is Phase.STARTING and view.problems and not is_failing(view):
         title = "Not ready"
+    if view.service.is_sleeping and view.phase in _ASLEEP and not view.problems:
+        severity, title = _ASLEEP[view.phase]
     if view.path_problems and severity == "good":
         severity = "busy"
     reasons += view.path_problems[:1]

@@ -14,6 +14,7 @@ from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
 from skep.explain import autoscale, canary
 from skep.explain.memory import killed_text
+from skep.explain.sleep import describe_sleep_change
 from skep.explain.stacks import failure
 from skep.explain.text import pluralize
 
@@ -126,6 +127,7 @@ def describe_service(old: Service | None, new: Service) -> list[str]:
     elif old.spec.replicas != new.spec.replicas and not autoscale.list_new_decisions(old, new):
         phrases += _describe_spec(old.spec, new.spec)
     phrases += [] if old is None else autoscale.describe_status_change(old, new)
+    phrases += [] if old is None else describe_sleep_change(old, new)
     phrases += _describe_update(old.update if old else None, new.update)
     phrases += canary.describe_change(old, new)
     if new.is_removing and not (old and old.is_removing):

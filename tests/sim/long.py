@@ -88,6 +88,8 @@ SCENARIOS = {
     "reboots": "tests.sim.scenarios.reboots:reboots",
     "rebalance": "tests.sim.scenarios.rebalance:rebalance",
     "member-data": "tests.sim.scenarios.member_data:member_data",
+    "falling-asleep": "tests.sim.scenarios.sleep:falling_asleep",
+    "waking": "tests.sim.scenarios.sleep:waking",
     "restores": "tests.sim.scenarios.restores:restores",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",

@@ -159,6 +159,7 @@ STEPS = (
     "drained-jobs",
     "duplicate-accepted",
     "duplicates",
+    "falling-asleep",
     "files",
     "hanging",
     "history",
@@ -193,6 +194,7 @@ STEPS = (
     "stolen-root",
     "taking-turns",
     "recovery",
+    "waking",
     "watched-releases",
     "unrecorded-volume",
 )

@@ -24,10 +24,12 @@ from skep.worker.core.events import Call
 from skep.worker.core.final_status import summarize_output
 from skep.worker.core.health import (
     FIRST_CHECK_DELAY_S,
+    WAKE_CHECK_DELAY_S,
     HealthTracker,
     Verdict,
     check_of,
     min_failing_s,
+    wake_period_s,
 )
 from skep.worker.engine.protocol import Started
 
@@ -52,6 +54,7 @@ class ConditionTracker:
         self.is_passing = is_passing
         self._started_at = started_at
         self.has_passed = is_passing
+        self.wakes_until = -math.inf
         self._failures = 0
 
     def delay_s(self, now: float) -> float:
@@ -59,6 +62,8 @@ class ConditionTracker:
         interval_ns = self.check.interval_ns
         if self.has_passed:
             return interval_ns / SECOND_NS
+        if now < self.wakes_until:
+            return min(interval_ns / SECOND_NS, WAKE_CHECK_DELAY_S)
         limit_s = min(interval_ns, self.check.start_interval_ns) / SECOND_NS
         return min(max(now - self._started_at, FIRST_CHECK_DELAY_S), limit_s)
 
@@ -137,6 +142,9 @@ class TaskChecks:
             status = replace(status, has_image_check=run.health is None or not run.health.has_test)
         if ready is not None:
             self._ready = ConditionTracker(ready, since, is_passing=status.is_ready)
+        for tracker in (self.health, self._ready):
+            if tracker is not None and (period_s := wake_period_s(assignment)):
+                tracker.wakes_until = since + period_s
         bounds_ns = [check.start_bound_ns for check in (health, ready) if check and not is_running]
         return replace(status, start_bound_ns=max(bounds_ns, default=0))
 

@@ -20,6 +20,7 @@ covers routers from earlier releases, rollbacks and restored backups without res
 from __future__ import annotations
 
 import enum
+import math
 import zlib
 
 from skep.domain.base import SECOND_NS, replace
@@ -33,6 +34,8 @@ from skep.worker.engine.protocol import Started
 # Delay before the first check. Later checks run each time the task's age doubles.
 FIRST_CHECK_DELAY_S = 0.5
 MAX_CHECK_DELAY_S = 30.0
+# Delay between checks while connections may be waiting for a service to wake.
+WAKE_CHECK_DELAY_S = 0.1
 # Failed checks are reported only once a task is this old, because most applications fail their
 # first few checks.
 SLOW_START_S = 10.0
@@ -77,6 +80,12 @@ def min_failing_s(assignment: Assignment) -> float:
     return ROUTER_MIN_FAILING_S if has_default_check(assignment.spec) else 0.0
 
 
+def wake_period_s(assignment: Assignment) -> float:
+    """Return how long after its start a task is checked frequently, because clients may wait."""
+    policy = assignment.spec.autoscale
+    return policy.wake_timeout_ns / SECOND_NS if policy and assignment.spec.can_sleep else 0.0
+
+
 def kill_delay_s(task: Task) -> float:
     """Return how long after becoming unhealthy a task is killed, if kills are staggered."""
     if task.kill_delay_ns is not None:
@@ -116,6 +125,9 @@ class HealthTracker:
         self._failures = 0
         self._check_started_at = self._failing_since = started_at
         self._min_failing_s = min_failing_s
+        self._counted_at = self._grace_ends_at
+        self.wakes_until = -math.inf
+        """Until then, checks are repeated quickly, but only one failure per interval counts."""
 
     def record_start(self, now: float) -> None:
         """Record the start of a check."""
@@ -124,6 +136,8 @@ class HealthTracker:
     def delay_s(self, now: float) -> float:
         """Return the delay until the next check."""
         interval_s = self.check.interval_ns / SECOND_NS
+        if not self._is_started and now < self.wakes_until:
+            return min(interval_s, WAKE_CHECK_DELAY_S)
         if self._is_started or now >= self._grace_ends_at:
             return interval_s
         if now < self._start_period_ends_at:
@@ -143,6 +157,10 @@ class HealthTracker:
             return Verdict.HEALTHY
         if not self._is_started and self._check_started_at < self._grace_ends_at:
             return Verdict.UNDECIDED
+        is_early = now < self._counted_at + self.check.interval_ns / SECOND_NS
+        if is_early and not self._is_started and self.wakes_until > self._started_at:
+            return Verdict.UNDECIDED
+        self._counted_at = now
         if not self._failures:
             self._failing_since = self._check_started_at
         self._failures += 1

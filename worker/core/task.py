@@ -431,7 +431,8 @@ class TaskMachine:
         self._change_status(replace(status, **process))
         self._schedule_check(at, Call.PROBE)
         if has_readiness:
-            self._schedule(at, Call.READY_PROBE, max(0.0, since + FIRST_CHECK_DELAY_S - at.now))
+            delay_s = 0.0 if self.assignment.spec.can_sleep else FIRST_CHECK_DELAY_S
+            self._schedule(at, Call.READY_PROBE, max(0.0, since + delay_s - at.now))
 
     def _become_running(self, at: EventTime, message: str, **process: object) -> None:
         if self.status.state is TaskState.STARTING:

@@ -10,12 +10,13 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.options.values import duration_text
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.objects import Service
+from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.autoscale import AutoscaleSpec
-from skep.domain.spec.routing import is_on_ingress
 from skep.manager.authorization.core.spec_limits import check_totals
 from skep.manager.autoscaler.core.queues import is_suspended
 from skep.manager.autoscaler.core.recommender import PERIOD_S, Metric, Recommender, Sample
 from skep.manager.resources.core.scaling import apply_decision
+from skep.manager.services.demand import find_demand
 from skep.manager.store.core.transaction import Transaction
 
 REPORT_AFTER_S = 12.0
@@ -82,7 +83,7 @@ class Decider:
         if not current and now - self._missing_since >= BLIND_SLEEP_S:
             needed, reason = 1, "the queue length could not be read while the service was asleep"
         # A service that accepts connections can sleep only after nodes have started to hold them.
-        has_clients = is_on_ingress(service.spec) or service.spec.exposed
+        has_clients = wakes_on_connection(service.spec)
         if is_idle and not has_clients and all(sample.is_complete for sample in samples):
             needed = 0
             reason = f"the queue has been empty for {duration_text(self.policy.idle_timeout_ns)}"
@@ -122,6 +123,8 @@ def write_decision(tx: Transaction, evaluated: Service, decision: Decision) -> N
     """Apply a decision, unless the service was changed or scaled after it was evaluated."""
     service = tx.get(Service, evaluated.id)
     if service is None or service.spec != evaluated.spec or is_suspended(tx, service):
+        return
+    if not decision.replicas and find_demand(tx, service):
         return
     service = apply_decision(
         tx, service, decision.replicas, decision.reason, decision.limit, check=check_totals

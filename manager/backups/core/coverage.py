@@ -18,7 +18,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.backups import DEFAULT_RETENTION, NODES_DESTINATION, BackupPolicy, BackupSpec
 from skep.domain.spec.service import ServiceMode, ServiceSpec
 from skep.domain.spec.storage import SHARED, Mount, MountKind
-from skep.domain.storage import StorageKind, normalize_path, writable_storage_of
+from skep.domain.storage import StorageKind, is_single_replica, normalize_path, writable_storage_of
 from skep.domain.volumes import is_node_local
 from skep.manager.backups.core.settings import get_settings
 from skep.manager.resources.core.volume_users import VolumeMatcher, VolumeUsers
@@ -218,6 +218,9 @@ class Coverage:
     def _is_scaled_down(self, service: Service, slots: Sequence[Slot]) -> bool:
         if service.spec.mode is not ServiceMode.REPLICATED:
             return False
+        if service.is_sleeping:
+            # The backup wakes it, with one replica.
+            return not (is_single_replica(service.spec) or not slots or (service.name, 1) in slots)
         tasks = self._view.tasks_of_service(service.id)
         desired = {(service.name, task.slot) for task in tasks if task.is_wanted}
         is_surplus = len(desired) >= service.spec.replicas and desired.isdisjoint(slots)

@@ -200,6 +200,13 @@ def set_pending_hooks(tx: Transaction, series_id: str, services: tuple[str, ...]
     tx.update(replace(series, run=replace(series.run, hook_services=services)))
 
 
+def keep_awake(tx: Transaction, series_id: str, service_name: str) -> None:
+    """Wake a service that scales to zero, and keep it awake until the run ends."""
+    series = catalog.get_series(tx, series_id)
+    assert series.run is not None, series_id
+    tx.update(replace(series, run=replace(series.run, awake_service=service_name)))
+
+
 def record_backup(tx: Transaction, backup: Backup) -> None:
     """Add a verified backup to the catalog. Raises BackupFailed if it is unexpectedly empty."""
     if tx.get(Backup, backup.id) is not None:

@@ -116,6 +116,26 @@ def _as_dump(job: BackupJob, copy: VolumeCopy, running: RunningTask | None) -> B
     )
 
 
+def check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
+    """Raise NotReady if the task for a dump has just woken, and its server may not be up yet.
+
+    A task without a check is running as soon as its process starts. It gets the wake timeout to
+    listen on a port.
+    """
+    service, policy = copy.service, copy.service.spec.autoscale
+    if policy is None or not service.spec.can_sleep:
+        return
+    task = find_running(view, copy)[service.name].task
+    is_up = (
+        bool(service.spec.task.run.startup_checks)
+        or task.status.has_image_check
+        or (service.sleep is not None and task.id in service.sleep.listening_tasks)
+        or now_ns >= (task.healthy_at_ns or 0) + policy.wake_timeout_ns
+    )
+    if service.is_sleeping or not is_up or task.healthy_at_ns is None:
+        raise NotReady(f"{service.name} has not woken up for the dump command")
+
+
 def _check_own_tasks(view: View, copy: VolumeCopy) -> None:
     if tasks := list_foreign_tasks(view, copy):
         raise BackupFailed(

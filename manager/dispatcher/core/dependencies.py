@@ -45,6 +45,10 @@ class Dependencies:
         ports = service.ports if service is not None else None
         if ports is not None and ports != spec.ports:
             spec = replace(spec, ports=ports)
+        scaling = None if service is None else service.spec.autoscale
+        if scaling != spec.autoscale:
+            # It changes without new tasks, and determines how often a starting task is checked.
+            spec = replace(spec, autoscale=scaling and replace(scaling, queue=None))
         if policy is not None and policy != stop_policy(spec.task.run):
             run = with_stop_policy(spec.task.run, policy)
             spec = replace(spec, task=replace(spec.task, run=run))

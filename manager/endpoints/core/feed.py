@@ -33,6 +33,7 @@ from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.endpoints.core.node_view import EndpointIndex, NodeNetworks
 from skep.manager.endpoints.core.projection import ServiceContext, project_service
+from skep.manager.endpoints.core.sleep import with_sleep
 from skep.manager.services.mesh import read_mesh_mtu
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change
@@ -193,6 +194,11 @@ class EndpointFeed:
         matches = service.endpoints[place : place + 1]
         return bool(matches) and matches[0].task_id == task.id
 
+    def is_visible(self, node_id: NodeId, service_id: ServiceId, *, has_router: bool) -> bool:
+        """Return whether a node receives a service's endpoints."""
+        encoded, networks = self._index.get(service_id), self._node_networks.for_node(node_id)
+        return encoded is not None and encoded.for_node(networks, has_router=has_router) is not None
+
     def update_since(self, version: int, node_id: NodeId, *, has_router: bool) -> list[bytes]:
         """Return the frames that bring a node's netproxy from `version` to the current version.
 
@@ -289,7 +295,8 @@ def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEn
     stack = stack_name(view, service)
     hostname_of = _Hostnames(view, stack).hostname_of
     context = ServiceContext(stack=stack, hostname_of=hostname_of, down_nodes=down_nodes)
-    return project_service(service, tasks, attachments, context)
+    projected = project_service(service, tasks, attachments, context)
+    return projected and with_sleep(projected, service)
 
 
 class _Hostnames:

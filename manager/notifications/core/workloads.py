@@ -56,7 +56,7 @@ class Workloads:
                 yield self._check_job(service, owner)
             elif not service.spec.mode.is_job:
                 yield self._check_update(service, owner)
-                if service.spec.replicas or not service.spec.mode.is_counted:
+                if service.spec.replicas or service.is_sleeping or not service.spec.mode.is_counted:
                     yield self._check_service(service, owner)
 
     def observe_release(self, row: Stack | Service) -> Condition | None:
@@ -121,7 +121,7 @@ class Workloads:
         if service.canary is not None and not service.canary.share:
             tasks = [task for task in tasks if not service.is_canary_task(task)]
         is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
-        if is_up and not is_looping:
+        if service.is_sleeping or (is_up and not is_looping):
             return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")
         for hold in service.holds:
             is_overdue = self._now_ns - hold.changed_at_ns > HOLD_LIMIT_S * SECOND_NS

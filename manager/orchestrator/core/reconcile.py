@@ -79,6 +79,7 @@ from skep.manager.orchestrator.core.slots import (
     slots_of,
 )
 from skep.manager.orchestrator.core.snapshot import Snapshot
+from skep.manager.services.demand import awaits_wake
 from skep.manager.store.core.command import COMMAND_CHANGES_LIMIT
 
 # At most this many fit into one transaction. The next pass creates the rest.
@@ -112,7 +113,7 @@ def _reconcile(snapshot: Snapshot) -> Plan:
             if task.is_wanted:
                 plan.decide().set_desired(task, DesiredState.SHUTDOWN, "service stopped")
         return plan
-    if stop_retired(snapshot, plan):
+    if stop_retired(snapshot, plan) or awaits_wake(snapshot.service):
         return plan
     canary = snapshot.service.canary
     if canary is not None and canary.phase.keeps_stable:

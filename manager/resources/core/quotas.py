@@ -152,12 +152,13 @@ def count_of(view: View, row: Object | None) -> Count:
                 return Count(tasks_per_node=times, objects=1)
             runs = () if row.job is None else row.job.active
             in_runs = sum(run.wanted for run in runs if not run.is_waiting)
-            tasks = max(row.spec.replicas * times, in_runs, _replicas_after_rollback(view, row))
+            # A sleeping service keeps its quota, for waking and for watching its queue.
+            replicas = max(row.spec.replicas, int(row.spec.can_sleep))
+            tasks = max(replicas * times, in_runs, _replicas_after_rollback(view, row))
             if row.canary is not None and row.canary.phase.keeps_stable:
                 # The last step is charged up front, because steps start without a quota check.
-                tasks += row.spec.canary.count_tasks(row.spec.replicas, -1)
-            # While a service with a queue sleeps, one task watches the queue.
-            return Count(tasks=max(tasks, int(row.spec.queue_source is not None)), objects=1)
+                tasks += row.spec.canary.count_tasks(replicas, -1)
+            return Count(tasks=tasks, objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))
         case Stack():

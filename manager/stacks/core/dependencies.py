@@ -270,6 +270,8 @@ class DependencyChecker:
             return status.phase is Phase.COMPLETED or status.running > 0
         if condition is Condition.COMPLETED:
             return status.phase is Phase.COMPLETED
+        if status.service.is_sleeping:
+            return False  # The waiting service wakes it.
         if is_changed and status.service.update is not None:
             return self._is_healthy(status)
         if self._is_healthy(status):

@@ -29,6 +29,7 @@ from skep.domain.wire_text import ALL_PORTS
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult
+from skep.netproxy.core.holding import HOLDER_ID
 from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, has_external_access
 from skep.netproxy.core.stats import Stats
@@ -239,9 +240,9 @@ class KernelPlane:
 
     async def attached(self) -> frozenset[TaskId]:
         try:
-            return frozenset(
-                TaskId(namespace.task_id) for namespace in await self._parts.links.attached()
-            )
+            task_ids = {TaskId(item.task_id) for item in await self._parts.links.attached()}
+            # The holder's namespace is an orphan only if an earlier process has left it behind.
+            return frozenset(task_ids - ({HOLDER_ID} & self._tasks.keys()))
         except OSError as error:
             raise Retryable(f"failed to read task namespaces: {error}") from error
 

@@ -332,7 +332,7 @@ def _ingress_port(listener: Listener) -> IngressPort:
     return IngressPort(
         protocol=listener.protocol,
         published=listener.port,
-        target=listener.target,
+        target=next((item.port for item in listener.candidates), 0) or listener.target,
         backends=tuple(candidate.address for candidate in listener.candidates),
         service_name=listener.service_name,
     )

@@ -11,16 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from skep.domain.base import NetworkId, NodeId
+from skep.domain.base import NetworkId, NodeId, replace
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry, NodeEntry, ServiceEndpoints
 from skep.domain.rows.datapaths import PathState
 from skep.domain.spec.service import PortMode
+from skep.netproxy.core.holding import HOLDER_ID, HeldService
 from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import select_backends
 from skep.netproxy.kernel.links.core.overlays import Peer
 from skep.netproxy.kernel.vips.core.scopes import VipKey
 from skep.netproxy.relay.core.listeners import listener
-from skep.netproxy.relay.core.protocol import Candidate, Listener
+from skep.netproxy.relay.core.protocol import TCP, Candidate, Listener
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,8 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
     ingress = context.ingress
     problems: dict[str, None] = {}
     vips = {}
-    for vip in service.vips:
+    # An untranslated virtual IP leads to the holder; see `skep.netproxy.sleep.core.rules`.
+    for vip in () if isinstance(service, HeldService) else service.vips:
         network = context.networks.get(vip.network_id)
         if network is not None:
             backends = select_backends(service.reachable, network, context.avoided)
@@ -96,6 +98,8 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
         if candidates or not is_host:
             for host in (port.host_ip,) if port.host_ip else context.hosts:
                 listeners.append(listener(service, port, (host, port.published), candidates))
+    if isinstance(service, HeldService):
+        listeners = [_forward_to_holder(service, item) for item in listeners]
     return ServicePlan(
         name=service.name,
         peers={(i, peer.address): peer for i, peer in _peers_of(context, service, problems)},
@@ -103,6 +107,14 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
         listeners=tuple(listeners),
         problems=tuple(problems),
     )
+
+
+def _forward_to_holder(service: HeldService, held: Listener) -> Listener:
+    """Use the holder's ingress address for a port that the kernel forwards."""
+    if held.needs_relay or held.protocol != TCP:
+        return held
+    address, port = service.holder.ingress_address, service.holder.ingress[held.target]
+    return replace(held, candidates=(Candidate(task_id=HOLDER_ID, address=address, port=port),))
 
 
 def _peers_of(

@@ -196,7 +196,7 @@ class PendingConnection:
     def _address(self) -> Address:
         """Return the address of the current candidate."""
         assert self.dial.candidate is not None
-        return self.dial.candidate.address, self.entry.listener.target
+        return self.dial.candidate.address, self.dial.candidate.port or self.entry.listener.target
 
     def _start_relaying(self) -> None:
         first, proxy = self._rest, self.entry.listener.sends_proxy

@@ -205,7 +205,7 @@ class Worker:
         dial = Dial(entry.balancer)
         step, candidate = dial.start(accepted.accepted_at), dial.candidate
         if candidate is not None:
-            address = candidate.address, entry.listener.target
+            address = candidate.address, candidate.port or entry.listener.target
             try:
                 task, sent = self._start_connect(address, first)
             except OSError as error:

@@ -20,6 +20,7 @@ from skep.domain.rows.objects import Vip
 from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Rejected
 from skep.netproxy.core.deltamap import changed
+from skep.netproxy.core.holding import HOLDER_HOST, HOLDER_ID, HeldService
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.core.protocol import Candidate, Key, Listener, ProxyVersion
 
@@ -151,6 +152,9 @@ def listener(
     service: ServiceEndpoints, port: Port, address: Address, candidates: tuple[Candidate, ...]
 ) -> Listener:
     """Build the listener for a service's port at an address."""
+    if isinstance(service, HeldService) and port.protocol is Protocol.TCP:
+        holder_port = service.holder.local[port.target]
+        candidates = (Candidate(task_id=HOLDER_ID, address=HOLDER_HOST, port=holder_port),)
     return Listener(
         host=address[0],
         port=address[1],

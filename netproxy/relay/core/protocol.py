@@ -44,6 +44,8 @@ class Candidate(Struct, frozen=True, kw_only=True):
 
     task_id: TaskId
     address: str
+    port: int = 0
+    """If set, it replaces the listener's target port. Only the connection holder has one."""
 
 
 class Listener(Struct, frozen=True, kw_only=True):

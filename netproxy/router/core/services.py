@@ -19,6 +19,7 @@ from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import HTTP, HTTPS, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
+from skep.netproxy.core.holding import HOLDER_HOST, HeldService
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
 from skep.netproxy.router.core import headertimeout
 from skep.netproxy.router.core.requests import Bucket
@@ -291,6 +292,9 @@ def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Targe
 
     for service in snapshot.services.values():
         if not service.router_labels:
+            continue
+        if isinstance(service, HeldService):
+            yield Target(service, (HOLDER_HOST,))
             continue
         addresses = locate(service.endpoints)
         if service.split is None:

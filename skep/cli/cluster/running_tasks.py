@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from skep import client
 from skep.cli.errors import Exit, Failure
 from skep.client import Cluster
@@ -20,9 +22,20 @@ async def find_running_tasks(cluster: Cluster, ref: str) -> list[Task]:
         return [await cluster.tasks.get(ref)]
     running = [task for task in tasks if task.status.is_up]
     if not running:
-        raise Failure(f"service {ref} has no running task", Exit.REFUSED)
+        raise await explain_no_task(cluster, ref)
     running.sort(key=lambda task: task.status.is_unready)
     return list(filter(is_staying, running)) or running
+
+
+async def explain_no_task(cluster: Cluster, ref: str) -> Failure:
+    """Return the error for a service without a running task."""
+    message = f"service {ref} has no running task"
+    with contextlib.suppress(client.NotFound):
+        if (service := (await cluster.services.get(ref)).service).is_sleeping:
+            message += (
+                f" because it is sleeping; to wake it, run: skep service scale {service.name}=1"
+            )
+    return Failure(message, Exit.REFUSED)
 
 
 def is_staying(task: Task) -> bool:

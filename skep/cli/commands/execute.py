@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from skep import client
 from skep.cli.cluster import project, session
+from skep.cli.cluster.running_tasks import explain_no_task
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.service import ExecOptions
 from skep.cli.terminal import streams
@@ -85,7 +86,7 @@ async def _find_task(cluster: Cluster, ref: str) -> Task:
             raise error from None
     running = [task for task in tasks if task.status.is_up]
     if not running:
-        raise Failure(f"service {ref} has no running task", Exit.REFUSED)
+        raise await explain_no_task(cluster, ref)
     if len(running) > 1:
         note(f"skep: note: {ref} has {len(running)} tasks; using {running[0].name}")
     return running[0]

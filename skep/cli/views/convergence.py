@@ -67,6 +67,7 @@ def _status_text(view: ServiceView) -> str:
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
         return update.message or doing
     if view.is_converged:
+        doing = "sleeping" if view.service.is_sleeping else doing
         return f"not running on any node{problems}" if runs_nowhere(view) else doing
     if view.phase is Phase.REMOVING:
         return f"{doing}{problems}"
@@ -123,6 +124,8 @@ def converged_summary(views: Sequence[ServiceView]) -> str:
 def _count_text(view: ServiceView) -> str:
     if view.service.is_stopped:
         return "stopped"
+    if view.service.is_sleeping:
+        return "sleeping"
     return "done" if is_done(view) else f"{view.running}/{view.desired}"
 
 

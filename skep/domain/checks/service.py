@@ -19,6 +19,7 @@ from skep.domain.checks.hooks import check_hooks
 from skep.domain.checks.members import check_members
 from skep.domain.checks.order import check_order
 from skep.domain.checks.project import check_local_paths, check_project_mounts
+from skep.domain.checks.sleep import check_sleep
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
 from skep.domain.options.option import check, iter_non_default
@@ -131,6 +132,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     check_budget(spec, field)
     check_backup(spec, field)
     check_autoscale(spec, field)
+    check_sleep(spec, field)
     check_members(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")

@@ -23,6 +23,7 @@ from skep.domain.base import (
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, parse_addresses
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.preflight import ExchangeResult, ProbeExchange
+from skep.domain.messages.sleep import ActivityReport, SleepSettings
 from skep.domain.rows.datapaths import PathCheck, PathReport, PathSuspects
 from skep.domain.rows.nodes import MTU_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, Node
 from skep.domain.rows.objects import Attachment, Network, Task, Vip
@@ -121,6 +122,8 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """The disruption budget group that the service shares with other services of its stack."""
     split: TrafficSplit | None = None
     """Set during a canary or blue-green release."""
+    sleep: SleepSettings | None = None
+    """Set if the service scales to zero, whether or not it is sleeping."""
 
     @property
     def canaries(self) -> tuple[Endpoint, ...]:
@@ -328,6 +331,8 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     """The IP address of the netproxy's machine."""
     boot_id: str = ""
     """In a mesh, the kernel's boot ID, which identifies the machine instead of its address."""
+    can_hold: bool = False
+    """Whether the netproxy can hold connections to sleeping services."""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):
@@ -347,6 +352,7 @@ class NetproxyMessage(Struct, frozen=True, kw_only=True):
     applied: NetproxyApplied | None = None
     diagnosis: Diagnosis | None = None
     paths: PathReport | None = None
+    activity: ActivityReport | None = None
 
 
 def is_serving(task: Task) -> bool:

@@ -7,6 +7,7 @@ import enum
 import msgspec
 
 from skep.domain.base import ClusterId, NodeId, Struct, wire_name
+from skep.domain.messages.sleep import ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 
 
@@ -125,6 +126,9 @@ class NetproxyProgress(Struct, frozen=True, kw_only=True):
     paths: PathReport = NO_FAILURES
     is_behind_nat: bool = False
     """Whether the netproxy advertises a private address, but connects from a public one."""
+    can_hold: bool = False
+    """Whether the netproxy can hold connections to sleeping services."""
+    activity: tuple[ServiceActivity, ...] = ()
 
 
 class CopyVerdict(Struct, frozen=True, kw_only=True):

@@ -118,6 +118,8 @@ class BackupRun(Struct, frozen=True, kw_only=True):
     """When the first run started, if several volumes are saved during one stop of their service."""
     next_series_id: str = ""
     """The series that takes over the stopped service from this run."""
+    awake_service: str = ""
+    """A service that scales to zero, but needs a task for this run's commands."""
 
 
 class BackupGarbage(Struct, frozen=True, kw_only=True):

@@ -35,6 +35,7 @@ from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause
+from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.jobs import JobStatus, Run
@@ -221,6 +222,14 @@ class Service(Object, frozen=True, kw_only=True):
     """The revision that was current when a user last scaled the service, or 0."""
     autoscale: AutoscaleStatus | None = None
     """The status of automatic scaling. Absent until there is something to report."""
+    sleep: SleepStatus | None = None
+    """The status of scaling to zero. Absent until there is something to report."""
+
+    @property
+    def is_sleeping(self) -> bool:
+        """Whether the service has scaled to zero, and starts a task when it is needed."""
+        is_at_zero = not self.spec.replicas and self.spec.can_sleep
+        return is_at_zero and not (self.is_stopped or self.is_removing)
 
     def hold_reason(self, slot: int | None = None) -> str:
         """Return why an operation keeps a slot (by default, any slot) stopped, or ""."""

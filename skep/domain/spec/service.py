@@ -451,6 +451,11 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     """The update strategy, and the settings of canary and blue-green releases."""
 
     @property
+    def can_sleep(self) -> bool:
+        """Whether the service scales to zero while it is idle."""
+        return self.autoscale is not None and self.autoscale.min_replicas == 0
+
+    @property
     def restart(self) -> RestartPolicy:
         """The restart policy, adjusted for the service's mode.
 

@@ -67,6 +67,7 @@ from tests.sim.ablations import (
     reboots,
     relays,
     restores,
+    sleep,
     stacks,
     storage,
 )
@@ -558,6 +559,7 @@ ABLATIONS = {
     **permissions.PERMISSIONS,
     **budgets.BUDGETS,
     **moves.MOVES,
+    **sleep.SLEEP,
     **reboots.REBOOTS,
     **rebalance.REBALANCE,
     **restores.RESTORES,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from random import Random
 
 from skep.domain.base import ClusterId, NodeId, Pairs, ServiceId
@@ -26,8 +27,15 @@ from skep.domain.rows.nodes import (
     RemovedVolume,
 )
 from skep.domain.spec.service import PROCESS
+from skep.netproxy.adapters.sleep import start_monitor
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.endpoint_watcher.actor import EndpointWatcher, Identity, Progress, make_mailbox
+from skep.netproxy.endpoint_watcher.actor import (
+    EndpointWatcher,
+    Identity,
+    Message,
+    Progress,
+    make_mailbox,
+)
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
@@ -46,6 +54,7 @@ from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
 from tests.sim.cluster.engine import EngineHost, FakeEngine
+from tests.sim.cluster.holder import FakeSockets
 from tests.sim.cluster.overlay import FakeProber, Overlay
 from tests.sim.cluster.plane import FakeNameServer, FakePlane, Kernel, PlaneBehavior
 from tests.sim.cluster.requests import Requests
@@ -128,6 +137,7 @@ class Worker:
         self.read_router: Callable[[tuple[ServiceId, ...]], RouterCounters | None] = lambda _: None
         self.overlay: Overlay | None = None
         self.requests = Requests(world)
+        self.sockets = FakeSockets()
         self.connections = OpenConnections(world)
         self.kernel = Kernel(on_attach=self._attaching, is_busy=self.requests.has_in_flight)
         self.plane_behavior = PlaneBehavior()
@@ -256,13 +266,14 @@ class Worker:
         watcher = Child(
             "follow", mailbox, lambda: EndpointWatcher(env, mailbox, identity, network, progress)
         )
+
+        def post(message: Message) -> None:
+            env.spawn("post", mailbox.put(message))
+
+        node.holder.create = partial(start_monitor, env, ids[1], self.sockets, progress, post)
         if self.overlay is not None:
-
-            def reapply() -> None:
-                env.spawn("post", mailbox.put(RetryReached()))
-
             node.paths.open(FakeProber(self.overlay, self.name))
-            node.paths.on_change = reapply
+            node.paths.on_change = partial(post, RetryReached())
             env.spawn("paths", node.paths.run())
         supervisor = Supervisor(env, "netproxy", (watcher,), first_of(died))
         supervisor.start()

@@ -1,0 +1,1 @@
+"""Scales idle services to zero, and wakes them."""

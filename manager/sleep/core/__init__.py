@@ -1,0 +1,1 @@
+"""The rules for falling asleep and waking up."""

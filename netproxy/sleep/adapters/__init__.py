@@ -1,0 +1,1 @@
+"""The sockets of held connections, in both data planes."""

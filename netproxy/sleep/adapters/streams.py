@@ -1,0 +1,163 @@
+"""Accepts connections for a gate, and relays them once a task has accepted.
+
+Nothing is read from a waiting client, so its data stays in the kernel's bounded buffers. As in the
+relay, every failure closes with a reset, so that a partial response never looks complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from skep.domain.base import NetworkId
+from skep.domain.messages.endpoints import Endpoint
+from skep.netproxy.linux.netns import run_inside
+from skep.netproxy.relay.adapters import sockets
+from skep.netproxy.sleep.gate import Gate
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+# Waiting and relayed connections of all services. Each takes about 10 KiB in this process.
+NODE_LIMIT = 10_000
+CHUNK_BYTES = 32 * 1024
+# Accepts per iteration of the event loop, so that a flood does not delay endpoint updates.
+ACCEPT_BATCH = 64
+# How long to stop accepting when the process has no descriptors or memory left.
+ACCEPT_PAUSE_S = 0.5
+
+
+class Destination(NamedTuple):
+    """Where a client wants to connect to."""
+
+    gate: Gate
+    port: int
+    address_of: Callable[[Endpoint], str]
+    """Returns a task's address for this client, or "" if the client must not reach the task."""
+    network_id: NetworkId | None = None
+    namespace: str | None = None
+    """The network namespace to connect from, if it is not the node's."""
+
+
+def bind(host: str, port: int = 0, namespace: str | None = None) -> socket.socket:
+    """Return a listening socket in a network namespace. Raises OSError."""
+    listener = _new_socket(namespace)
+    try:
+        if port:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((host, port))
+        listener.listen(sockets.BACKLOG)
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+class Streams:
+    """All connections that pass through the holder. At most `limit` are open at a time."""
+
+    def __init__(self, env: Env, limit: int) -> None:
+        self._env = env
+        self._limit = min(limit, NODE_LIMIT)
+        self._open: dict[asyncio.Task[None], Destination] = {}
+
+    def serve(
+        self, listener: socket.socket, route: Callable[[socket.socket], Destination | None]
+    ) -> None:
+        """Accept clients until `stop`. Those for which `route` returns None are reset."""
+        if listener.fileno() >= 0:
+            asyncio.get_running_loop().add_reader(listener.fileno(), self._accept, listener, route)
+
+    def stop(self, listener: socket.socket) -> None:
+        """Close a listener. Its connections continue."""
+        asyncio.get_running_loop().remove_reader(listener.fileno())
+        listener.close()
+
+    def abort(self, namespace: str) -> None:
+        """Reset the connections from a namespace, which would otherwise keep it alive."""
+        for task, destination in self._open.items():
+            if destination.namespace == namespace:
+                task.cancel()
+
+    def _accept(
+        self, listener: socket.socket, route: Callable[[socket.socket], Destination | None]
+    ) -> None:
+        for _ in range(ACCEPT_BATCH):
+            try:
+                client, _ = listener.accept()
+            except (BlockingIOError, ConnectionError):
+                return
+            except OSError as error:
+                log.warning("connections=unaccepted why=%r", str(error))
+                loop = asyncio.get_running_loop()
+                loop.remove_reader(listener.fileno())
+                loop.call_later(ACCEPT_PAUSE_S, self.serve, listener, route)
+                return
+            client.setblocking(False)
+            if (destination := route(client)) is None:
+                client.close()
+            elif len(self._open) >= self._limit:
+                destination.gate.reject()
+                client.close()
+            else:
+                task = self._env.spawn("sleep/connection", _relay(client, destination))
+                self._open[task] = destination
+                task.add_done_callback(partial(self._finish, client))
+
+    def _finish(self, client: socket.socket, task: asyncio.Task[None]) -> None:
+        del self._open[task]
+        client.close()
+
+
+async def _relay(client: socket.socket, destination: Destination) -> None:
+    dial = partial(_dial, destination)
+    try:
+        with await destination.gate.connect(destination.network_id, destination.port, dial) as task:
+            # A task may respond and close without reading the whole request. A failed upload
+            # therefore leaves it to the download to end the connection.
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_copy(client, task, may_discard=True))
+                await _copy(task, client, may_discard=False)
+            sockets.close_orderly(task)
+            sockets.close_orderly(client)
+    except* OSError:
+        pass
+
+
+async def _dial(destination: Destination, endpoint: Endpoint) -> socket.socket:
+    if not (address := destination.address_of(endpoint)):
+        raise ConnectionRefusedError("the task is not on the client's network")
+    connecting = _new_socket(destination.namespace)
+    try:
+        await asyncio.get_running_loop().sock_connect(connecting, (address, destination.port))
+    except BaseException:
+        connecting.close()
+        raise
+    return connecting
+
+
+async def _copy(source: socket.socket, sink: socket.socket, *, may_discard: bool) -> None:
+    loop = asyncio.get_running_loop()
+    while data := await loop.sock_recv(source, CHUNK_BYTES):
+        try:
+            await loop.sock_sendall(sink, data)
+        except OSError:
+            if may_discard:
+                return
+            raise
+        # Neither call has to yield while data keeps flowing.
+        await asyncio.sleep(0)
+    with contextlib.suppress(OSError):
+        sink.shutdown(socket.SHUT_WR)
+
+
+def _new_socket(namespace: str | None) -> socket.socket:
+    created = run_inside(namespace, socket.socket)
+    created.setblocking(False)
+    sockets.set_inherited(created)
+    return created

@@ -1,0 +1,1 @@
+"""The rules for idle detection and for redirecting virtual IPs."""
