@@ -27,6 +27,10 @@ ROUTER_DIR = "{{.Node.Router}}"
 CONTAINER_ROUTER_DIR = "/run/skep-router"
 # Time for in-flight requests to finish when the router is replaced.
 GRACE_NS = 15 * SECOND_NS
+# Service metrics cost about 7% of the router's throughput, and Traefik cannot limit them to the
+# services in a canary release. These settings of Go's garbage collector recover that, at the cost
+# of memory under load. See docs/history.md.
+GO_SETTINGS = (("GODEBUG", "gcshrinkstackoff=1"), ("GOGC", "200"))
 
 
 class Router(NamedTuple):
@@ -71,6 +75,7 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
         image=router.program if is_container else "",
         command=(program,),
         args=_arguments(router, directory, host, ping),
+        env=GO_SETTINGS,
         working_dir=directory,
         user="" if shares_machine or is_container else "root",
         stop_grace_ns=GRACE_NS,
