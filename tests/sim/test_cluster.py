@@ -164,6 +164,7 @@ STEPS = (
     "hanging",
     "history",
     "interrupted-backups",
+    "judged-canaries",
     "lost-machine",
     "migrated-data",
     "misspelt",

@@ -43,6 +43,7 @@ from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
     addresses,
+    analysis,
     autoscaling,
     backups,
     budgets,
@@ -548,6 +549,7 @@ ABLATIONS = {
     **disks.DISKS,
     **data.DATA,
     **history.HISTORY,
+    **analysis.ANALYSIS,
     **identity.IDENTITY,
     **jobs.JOBS,
     **backups.BACKUPS,

@@ -76,9 +76,10 @@ class ObservedNetwork:
         self.network = network
         self.paths = network.paths
         self.applying: int | None = None
+        self.snapshot = ClusterSnapshot()
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
-        self.applying = snapshot.version
+        self.applying, self.snapshot = snapshot.version, snapshot
         try:
             return await self.network.apply(snapshot)
         finally:
