@@ -120,13 +120,22 @@ class Metrics(Collector):
             "Requests with a 5xx or 499 status, or a gRPC server error.",
             labels=labels,
         )
+        labels = ("service", "revision")
+        attempts = CounterMetricFamily(
+            "skep_netproxy_revision_requests",
+            "Attempts at a revision in a canary release.",
+            labels=labels,
+        )
+        errors = CounterMetricFamily(
+            "skep_netproxy_revision_errors",
+            "Failed attempts at a revision in a canary release.",
+            labels=labels,
+        )
+        families = {Subject.HOST: (served, failed), Subject.REVISION: (attempts, errors)}
         for count in self.requests():
-            if count.subject is not Subject.HOST:
-                continue
-            key = (count.service, count.name)
-            served.add_metric(key, count.values[0])
-            failed.add_metric(key, count.values[1])
-        yield from (served, failed)
+            for family, value in zip(families.get(count.subject, ()), count.values, strict=False):
+                family.add_metric((count.service, count.name), value)
+        yield from (served, failed, attempts, errors)
 
     def _state(self) -> Iterator[Metric]:
         progress, relay = self._progress, self._relay

@@ -174,6 +174,7 @@ def _tally(
         errors=tally.errors + sum(counts.errors for counts in buckets),
         latencies=evidence.sum_columns((tally.latencies, *histograms)),
         by_bucket=tuple(by_bucket),
+        streams=tally.streams + sum(counts.requests - sum(counts.latencies) for counts in buckets),
     )
 
 

@@ -34,11 +34,14 @@ def compare(analysis: CanaryAnalysis, status: CanaryStatus, bound: int | None = 
 
 def describe_results(analysis: CanaryAnalysis, status: CanaryStatus) -> str:
     """Compare both the errors and the latency of the revisions."""
+    errors = compare(analysis, status)
+    if analysis.canary.streams > analysis.canary.requests / 2:
+        errors += "; most were gRPC calls or streams, for which the router misses some failures"
     histograms = (analysis.canary.latencies, analysis.stable.latencies)
     if not all(map(any, histograms)):
-        return f"{compare(analysis, status)}; latency was not judged"
+        return f"{errors}; latency was not judged"
     canary, stable = (_format_ms(quantile(counts, LATENCY_BOUNDS_S, 0.99)) for counts in histograms)
-    return f"{compare(analysis, status)}; p99 latency was {canary}, compared with {stable}"
+    return f"{errors}; p99 latency was {canary}, compared with {stable}"
 
 
 def describe_hanging(analysis: CanaryAnalysis, status: CanaryStatus) -> str:

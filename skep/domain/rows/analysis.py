@@ -14,6 +14,8 @@ class RevisionTally(Struct, frozen=True, kw_only=True):
     """The histogram of the requests whose latency was judged, as in `BucketCounts`."""
     by_bucket: tuple[int, ...] = ()
     """The number of requests in each bucket."""
+    streams: int = 0
+    """How many of the requests were WebSockets, event streams or gRPC calls."""
 
 
 class CanaryEvidence(Struct, frozen=True, kw_only=True):

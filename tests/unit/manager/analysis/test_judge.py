@@ -124,3 +124,8 @@ def test_latency_is_judged_after_the_warmup() -> None:
     assert judge(slow) is judge(cold, warmup_ns=0) is Action.ROLL_BACK
     assert judge(cold) is judge(slow, judges_latency=False) is Action.PROMOTE
     assert judge(Workload(50, 0.02, slowdown=2, has_outage=True)) is Action.PROMOTE
+
+
+def test_a_verdict_on_grpc_calls_states_its_limits() -> None:
+    calls = [BucketCounts(revision=n, bucket=n, requests=50, latencies=(0,) * 12) for n in (1, 2)]
+    assert run(good, buckets=calls).endswith("misses some failures; latency was not judged")
