@@ -25,7 +25,7 @@ RESULTS_FILE = Path(__file__).with_name("figures.json")
 NAMES = (
     *("cli", "cluster", "rollout", "switchover", "schedule", "autoscale", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth"),
-    *("net", "paths", "mesh", "changes", "dns", "ingress", "sleep"),
+    *("net", "paths", "mesh", "changes", "dns", "ingress", "canary", "sleep"),
     *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "ui"),
 )
 
