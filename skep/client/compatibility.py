@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from skep.client.calls import Caller
 from skep.client.errors import FailedPrecondition, Unsupported
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from skep.domain.spec.service import ServiceSpec
+
+
+async def check_spec_support(caller: Caller, specs: Collection[ServiceSpec]) -> None:
+    """Raise Unsupported or FailedPrecondition if the managers would ignore a spec's settings."""
+    await check_backup_support(caller, specs)
+    if any(spec.autoscale is not None for spec in specs):
+        await _require_upgraded(caller, "autoscaled services")
+
+
+async def _require_upgraded(caller: Caller, features: str) -> None:
+    info = await caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
+    if info.cluster.feature_level < 2:
+        raise FailedPrecondition(
+            f"{features} require all managers to be upgraded; finish the upgrade first"
+        )
 
 
 async def check_backup_support(caller: Caller, specs: Iterable[ServiceSpec]) -> None:
@@ -30,9 +45,5 @@ async def check_backup_support(caller: Caller, specs: Iterable[ServiceSpec]) -> 
 async def encode_node_timeout(caller: Caller, timeout_s: float | None) -> int | None:
     """Convert a node timeout to nanoseconds. Raises FailedPrecondition if it would be ignored."""
     if timeout_s:
-        info = await caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
-        if info.cluster.feature_level < 2:
-            raise FailedPrecondition(
-                "node timeouts require all managers to be upgraded; finish the upgrade first"
-            )
+        await _require_upgraded(caller, "node timeouts")
     return None if timeout_s is None else int(timeout_s * SECOND_NS)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from skep.client import execution, forwarding
 from skep.client.calls import ResourceClient
 from skep.client.canary import CanaryOperations
-from skep.client.compatibility import check_backup_support, encode_node_timeout
+from skep.client.compatibility import check_spec_support, encode_node_timeout
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
 from skep.client.execution import ExecResult, Execution
@@ -404,7 +404,7 @@ class Services(CanaryOperations):
         request = CreateServiceRequest(
             request_id=self._caller.ids.new_id(), spec=spec, resolve_image=resolve_image
         )
-        await check_backup_support(self._caller, [spec])
+        await check_spec_support(self._caller, [spec])
         return await self._caller.call("CreateService", request, Service)
 
     async def run(  # noqa: PLR0913 - each is a setting that most services have
@@ -490,7 +490,7 @@ class Services(CanaryOperations):
             version=version,
             resolve_image=resolve_image,
         )
-        await check_backup_support(self._caller, [spec])
+        await check_spec_support(self._caller, [spec])
         return await self._caller.call("UpdateService", request, Service)
 
     async def change(

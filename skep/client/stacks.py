@@ -9,7 +9,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, TypeVar
 
 from skep.client.budgets import budget_waits
-from skep.client.compatibility import check_backup_support
+from skep.client.compatibility import check_spec_support
 from skep.client.errors import (
     BuildFailed,
     ClientError,
@@ -210,7 +210,7 @@ class Stacks(StackLifecycle):
             await self._plan(
                 PlanStackRequest(deploy=dry_run, configs=tuple(configs), secrets=tuple(secrets))
             )
-        await check_backup_support(self._caller, spec.services)
+        await check_spec_support(self._caller, spec.services)
         if partial:
             await self._check_partial_deploys()
         if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
