@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -44,7 +45,7 @@ class Scaled:
 
     def __init__(self, site: Site, directory: Path, stack: str) -> None:
         self.site, self.stack, self.name = site, stack, f"{stack}_app"
-        self.file = directory / "ready" / stack
+        self.file = directory / stack
 
     def task(self, command: list[str]) -> dict[str, Any]:
         """Return a service definition that can read the file, on the cluster's engine."""
@@ -88,9 +89,11 @@ Create = Callable[[str], Scaled]
 def create(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Create]:
-    directory = tmp_path_factory.mktemp("scale")
-    with routed_cluster(request.param, directory) as site:
-        yield lambda stack: Scaled(site, directory, stack)
+    home = tmp_path_factory.mktemp("scale")
+    # Tasks of other users cannot enter pytest's directories.
+    with TemporaryDirectory() as files, routed_cluster(request.param, home) as site:
+        os.chmod(files, 0o755)
+        yield lambda stack: Scaled(site, Path(files), stack)
 
 
 def cpu(scaled: Scaled) -> None:
