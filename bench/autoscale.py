@@ -2,8 +2,7 @@
 
 A task serves at most 100 requests per second, has a target of 70, and takes 10 s to start. Excess
 load is lost, and both autoscalers see only the load that was served, with the same delay.
-Replica-minutes are relative to the load divided by the target, which no autoscaler can reach
-without exceeding the target.
+Replica-minutes are relative to the load divided by the target.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def _check_metrics(spec: ServiceSpec, policy: AutoscaleSpec, field: str) -> None
         if spec.task.engine == PROCESS and spec.task.run.user.partition(":")[0] in ("root", "0"):
             raise invalid_field(
                 f"{field}.queue",
-                "a queue is never read as the node's root user; remove 'user', or use a container",
+                "it would be read as the node's root user; remove 'user', or use a container",
             )
 
 
