@@ -24,9 +24,8 @@ def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bo
     status, earlier = new.update, old.canary
     if status is None:
         return new
-    if earlier is not None and earlier.phase.is_undecided:
-        # A rollback must not return to a canary that was never promoted.
-        new = replace(new, previous_revision=status.base_revision)
+    if new.revision != old.revision:
+        new = replace(new, previous_revision=revision_to_restore(old))
     # Resuming an update that was paused by an abort tries the canary again.
     was_aborted = old.update is not None and old.task_revision in old.update.retired_revisions
     if new.task_revision == old.task_revision and not (was_aborted and status.state.is_active):
@@ -44,7 +43,11 @@ def after_rollback(tx: Transaction, old: Service, new: Service) -> Service:
     status, canary = new.update, old.canary
     assert status is not None, new
     is_promoted = canary is not None and not canary.phase.is_undecided
-    if canary is not None and canary.phase.keeps_stable and new.task_revision != canary.revision:
+    if old.update is not None and canary is not None and canary.phase.keeps_stable:
+        if new.task_revision == canary.revision:
+            # Restoring earlier settings of the same canary must not promote it.
+            continued = replace(new, update=replace(old.update, revision=new.revision))
+            return after_change(tx, old, continued, is_rollback=True)
         is_promoted = is_promoted and new.task_revision != canary.stable_revision
         aborted = replace(
             canary, phase=CanaryPhase.ABORTED, share=0, since_ns=tx.now_ns, verdict=status.reason
@@ -52,6 +55,13 @@ def after_rollback(tx: Transaction, old: Service, new: Service) -> Service:
         status = replace(status, canary=aborted)
     retired = _find_retired(tx, old, new, is_promoted=is_promoted)
     return replace(new, update=replace(status, retired_revisions=retired))
+
+
+def revision_to_restore(service: Service) -> int:
+    """Return the revision that undoes the next change, which is never an unpromoted canary."""
+    status, canary = service.update, service.canary
+    is_undecided = canary is not None and canary.phase.is_undecided
+    return status.base_revision if status and is_undecided else service.revision
 
 
 def as_promoted(service: Service, verdict: str, now_ns: int) -> CanaryStatus:

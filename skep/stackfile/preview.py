@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from skep.domain.base import Pairs, pairs, replace
 from skep.domain.ingress import INGRESS_LABELS
+from skep.domain.spec.canary import CanaryPolicy
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, SecretSpec
@@ -141,7 +142,8 @@ def _service(spec: ServiceSpec, name: str, rename: RenameFunction) -> ServiceSpe
         ports=tuple(replace(port, published=None) for port in spec.ports),
         routes=tuple(replace(item, host=f"{name}.{item.host}") for item in spec.routes),
         labels=_labels(spec.labels, name),
-        canary=replace(spec.canary, test_host=test_host and f"{name}.{test_host}"),
+        # A preview exists to show the latest revision, so it is never released as a canary.
+        canary=CanaryPolicy(test_host=test_host and f"{name}.{test_host}"),
     )
 
 

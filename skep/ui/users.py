@@ -90,7 +90,17 @@ MINIMUM_ROLES: Mapping[str, UserRole] = {
 }
 """The minimum role for each action that does not target a service. See `skep.ui.changes`."""
 
-SERVICE_ACTIONS = ("scale", "resume", "pause", "start", "restart", "restart-service", "remove")
+SERVICE_ACTIONS = (
+    "scale",
+    "resume",
+    "pause",
+    "start",
+    "restart",
+    "restart-service",
+    "remove",
+    "promote",
+    "abort",
+)
 """Actions that do not submit a new spec. Any user who can modify the service may perform them."""
 
 
@@ -99,7 +109,6 @@ def allowed_service_actions(service: Service, permissions: Permissions) -> tuple
     actions = ["output"] if permissions.can_read_logs else []
     if not permissions.refusal:
         actions += SERVICE_ACTIONS
-        actions += () if service.canary is None else ("promote", "abort")
     if service.revision in permissions.revisions:
         actions.append("edit")
     if service.previous_revision in permissions.revisions:

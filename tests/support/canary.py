@@ -7,11 +7,13 @@ from skep.manager.store.core.tables import View
 
 
 def track_of(view: View, task: Task) -> int:
-    """Return the revision of a canary or retired task, and 0 for any other task."""
+    """Return the revision of a task that may run next to another revision, and otherwise 0."""
     service = view.get(Service, task.service_id)
     status = None if service is None else service.update
-    if status is None:
+    if service is None or status is None:
         return 0
+    if service.spec.canary.is_enabled:
+        return task.revision
     is_canary = status.canary is not None and task.revision == status.canary.revision
     return task.revision if is_canary or task.revision in status.retired_revisions else 0
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from random import Random
 from typing import Any
 
 import pytest
@@ -319,3 +321,62 @@ def test_stack_waits_for_the_decision_and_follows_it(is_promoted: bool) -> None:
         abort(stage)
     wait(stage)
     assert (releases(), running(stage)) == ([1, 1, 1], [1, 1, 1, 1])
+
+
+def test_failed_deploy_does_not_restore_a_canary_that_it_superseded() -> None:
+    stage = cluster()
+    stage.deploy(shop(1))
+    wait(stage)
+    stage.update(web(2))
+    stage.deploy(shop(3))
+    wait(stage)
+    abort(stage)
+    wait(stage)
+    assert running(stage) == [1, 1, 1, 1]
+
+
+def test_restoring_an_earlier_share_does_not_promote() -> None:
+    stage = releasing()
+    stage.update(web(2, replace(MANUAL, share=50)))
+    stage.run()
+    stage.roll_back("web", 2)
+    wait(stage)
+    assert (running(stage), len(buckets(stage))) == ([1, 1, 1, 1, 2], 5)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_random_operations_never_expose_an_unpromoted_revision(seed: int) -> None:
+    rng = Random(seed)
+    policy = rng.choice((BLUE_GREEN, replace(MANUAL, share=0)))
+    stage, promoted = releasing(policy), {1}
+
+    def approve() -> None:
+        promote(stage)
+        promoted.add(stage.service().task_revision)
+
+    def crash() -> None:
+        if tasks := [
+            t for t in stage.tasks() if is_serving(t) and stage.can_report(str(t.node_id))
+        ]:
+            stage.report(rng.choice(tasks), TaskState.FAILED)
+
+    operations = (
+        *(approve, approve, crash, stage.run, stage.run, stage.settle, stage.work),
+        lambda: abort(stage),
+        lambda: stage.roll_back("web"),
+        lambda: stage.advance(rng.uniform(0, 20)),
+        lambda: stage.update(web(rng.randint(1, 9), policy, replicas=rng.randint(1, 4))),
+        lambda: stage.update(replace(stage.service().spec, replicas=rng.randint(0, 4))),
+        lambda: stage.set_availability("w1", rng.choice(list(Availability))),
+        lambda: stage.mark_down("w2"),
+        lambda: stage.register("w2"),
+    )
+    for _ in range(80):
+        with contextlib.suppress(CallError):
+            rng.choice(operations)()
+        assert set(exposed(stage)) <= promoted, stage.events()
+    stage.update(web(10, policy))
+    wait(stage)
+    promote(stage)
+    wait(stage)
+    assert running(stage) == [stage.service().task_revision] * 4

@@ -19,6 +19,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
+from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import LABEL_PREFIX, routing_of
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.errors import CallError
@@ -114,6 +115,15 @@ def _count_items(path: str, spec: ServiceSpec | StackSpec) -> int:
     return max((len(getattr(item, name)) for item in holders), default=0)
 
 
+def _measure_listed_labels(spec: ServiceSpec) -> int:
+    """Return the size of a task's labels. A traffic split repeats the load balancers' labels."""
+    copies = BUCKETS if spec.canary.is_enabled else 1
+    return sum(
+        (len(key) + len(value)) * (copies if key.startswith("traefik.http.services.") else 1)
+        for key, value in routing_of(spec).labels
+    )
+
+
 def _measure_router_labels(spec: ServiceSpec) -> int:
     labels = (label for label in spec.labels if label[0].lower().startswith(LABEL_PREFIX))
     size = sum(len(key) + len(value) for key, value in labels)
@@ -182,7 +192,7 @@ TOTAL_LIMITS = (
         "bytes of routing labels in all tasks",
         2_048,
         True,
-        lambda spec: sum(len(key) + len(value) for key, value in routing_of(spec).labels),
+        _measure_listed_labels,
     ),
 )
 

@@ -254,7 +254,8 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     if service.is_removing:
         raise failed_precondition(f"service {service.name!r} is being removed")
     number = request.revision
-    if number is None and service.canary is not None and service.canary.phase.keeps_stable:
+    is_to_stable = service.update is not None and number in (None, service.update.base_revision)
+    if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
         # Otherwise, a stack update would go on to release the services that depend on this one.
         return abort(tx, service, f"aborted by {author_of(tx)}")
     if number is None:

@@ -44,6 +44,7 @@ from skep.manager.resources.core.stack_revisions import add_revision, check_git_
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services import failed_images
+from skep.manager.services.canary_status import revision_to_restore
 from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retry_job
 from skep.manager.services.scaling import with_count_of
@@ -279,7 +280,7 @@ class _ServiceWriter:
         if changed is service:
             self.unchanged.append(spec.name)
         else:
-            self.before[spec.name] = service.revision
+            self.before[spec.name] = revision_to_restore(service)
             self.updated.append(spec.name)
 
 

@@ -21,7 +21,7 @@ from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.manager.orchestrator.core.desired_slots import DesiredSlots, desired_slots
 from skep.manager.orchestrator.core.plan import Plan
-from skep.manager.orchestrator.core.slots import Slot, is_done, is_running, slots_of
+from skep.manager.orchestrator.core.slots import Slot, is_done, is_given_up, is_running, slots_of
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.services.canary_status import as_promoted
 
@@ -58,7 +58,9 @@ def split_tracks(snapshot: Snapshot, canary: CanaryStatus) -> tuple[Track, Track
         (task for task in snapshot.tasks if task.revision != canary.revision),
     )
     # An earlier release may have tried the same revision.
-    recent = (t for t in snapshot.tasks if t.is_wanted or t.created_at_ns >= status.started_at_ns)
+    recent = (
+        t for t in snapshot.tasks if not is_given_up(t) or t.created_at_ns >= status.started_at_ns
+    )
     new = _restrict(snapshot, canary.revision, (t for t in recent if t.revision == canary.revision))
     old_slots = slots_of(old.tasks, canary.stable_revision)
     new_slots = slots_of(new.tasks, canary.revision)

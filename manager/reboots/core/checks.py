@@ -129,7 +129,7 @@ def count_available(view: View, node: Node) -> tuple[AvailableTasks, ...]:
     return tuple(
         AvailableTasks(
             service_id=id_,
-            count=len({task.slot for task in view.tasks_of_service(id_) if _is_available(task)}),
+            count=len({task.slot for task in _list_desired(view, id_) if _is_available(task)}),
         )
         for id_ in dict.fromkeys(task.service_id for task in tasks)
     )
@@ -145,7 +145,7 @@ def has_recovered(
     service = view.get(Service, before.service_id)
     if service is None or service.is_removing or service.is_stopped or service.one_off:
         return True
-    tasks = [task for task in view.tasks_of_service(service.id) if task.is_wanted]
+    tasks = _list_desired(view, service.id)
     up = [
         task
         for task in tasks
@@ -160,6 +160,12 @@ def has_recovered(
     # Some slots may have to wait until the node is active.
     waiting = [task for task in tasks if not (is_active or task.node_id) and task.status.error]
     return len({task.slot for task in (*up, *waiting)}) >= min(before.count, service.spec.replicas)
+
+
+def _list_desired(view: View, service_id: str) -> list[Task]:
+    """Return a service's desired tasks. A canary task does not make its slot available."""
+    service, tasks = view.get(Service, service_id), view.tasks_of_service(service_id)
+    return [t for t in tasks if t.is_wanted and not (service and service.is_canary_task(t))]
 
 
 def _is_available(task: Task) -> bool:

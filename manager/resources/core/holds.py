@@ -69,7 +69,9 @@ def hold_blocker(  # noqa: PLR0913 - the options of hold_volume
             if task.is_wanted and (not slots or task.slot in slots) and _may_run(view, task)
         ]
         is_updating = service.update is not None and service.update.state.is_active
-        if tasks and is_updating and not (service.budget_wait or service.holds):
+        # An update that may wait indefinitely must not block backups.
+        is_waiting = service.budget_wait or service.holds or service.is_awaiting_promotion
+        if tasks and is_updating and not is_waiting:
             return (
                 f"service {service.name} is being updated; wait for the update to finish: skep "
                 f"service wait {service.name}"

@@ -23,6 +23,7 @@ from skep.manager.resources.core.networks import prune_networks
 from skep.manager.resources.core.stack_revisions import record_failure
 from skep.manager.services import failed_images, revisions
 from skep.manager.services.authors import author_of
+from skep.manager.services.canary_status import revision_to_restore
 from skep.manager.services.scaling import is_same_release
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
@@ -149,7 +150,7 @@ def _restarts(
         row = None if on is None else tx.get(Revision, revision_id(on.id, number or 0))
         if on is not None and row is not None and revisions.needs_new_tasks(row.spec, on.spec):
             restarts[dependency.service] = ServiceChange(
-                name=dependency.service, before=service.revision, is_restarted=True
+                name=dependency.service, before=revision_to_restore(service), is_restarted=True
             )
     return list(restarts.values())
 
@@ -176,7 +177,9 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
             message="update in progress",
             author=author_of(tx),
         )
-    first = ServiceChange(name=old.name, before=old.revision, is_waiting=False, since_ns=tx.now_ns)
+    first = ServiceChange(
+        name=old.name, before=revision_to_restore(old), is_waiting=False, since_ns=tx.now_ns
+    )
     names = {change.name for change in (first, *restarts)}
     other_changes = tuple(change for change in update.services if change.name not in names)
     update = replace(update, services=(*other_changes, first, *restarts))

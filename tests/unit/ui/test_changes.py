@@ -13,6 +13,7 @@ from skep.client import Cluster
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.users import Permissions, UserRole
+from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.ui import reads
@@ -178,6 +179,24 @@ def test_rollback_plan_names_target_revision(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.parametrize(("action", "image"), [("promote", "shop:2"), ("abort", "shop:1")])
+def test_release_is_decided_from_its_finding(
+    cluster: InProcessCluster, action: str, image: str
+) -> None:
+    async def script(sdk: Cluster) -> None:
+        policy = CanaryPolicy(strategy=UpdateStrategy.BLUE_GREEN, keep_old_ns=0)
+        await sdk.services.update("web", replace(SPEC, canary=policy))
+        await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env="")
+        await sdk.wait_converged(["web"], timeout_s=60)
+        (finding,) = (await sdk.services.why("web")).findings
+        assert action in {suggested.name for suggested in finding.actions}
+        await plan_and_apply(sdk, action, ref="web")
+        (view,) = await sdk.wait_converged(["web"], timeout_s=60)
+        assert (view.is_converged, view.service.spec.task.run.image) == (True, image)
+
+    run(cluster, script)
+
+
 def test_resume_requires_paused_update(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         with pytest.raises(BadRequest, match="is not paused"):
@@ -209,7 +228,10 @@ def test_available_actions_follow_manager_permissions(cluster: InProcessCluster)
     async def script(sdk: Cluster) -> None:
         await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env="")
         details = await reads.service(sdk, {"ref": "web"})
-        all_actions = "output scale resume pause start restart restart-service remove edit rollback"
+        all_actions = (
+            "output scale resume pause start restart restart-service remove promote abort "
+            "edit rollback"
+        )
         assert details.may == tuple(all_actions.split())
         assert [revision.can_return for revision in details.revisions] == [False, True]
         assert all(task.has_terminal for task in details.tasks if task.look == "running")
