@@ -55,7 +55,7 @@ class _ResultStream:
         self.data = codec.decode(ExecOutput, frame).data
 
     async def receive(self) -> bytes | None:
-        return await asyncio.Future[None]()
+        return await asyncio.Future[bytes]()
 
     async def close(self) -> None:
         """Do nothing, because there is no connection."""

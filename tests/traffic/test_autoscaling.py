@@ -208,7 +208,7 @@ def test_silent_node_does_not_scale_down(create: Create) -> None:
     )
     web = app("1") | {"x-http": ["silent.example.org"]}
     on_requests.deploy(web, {"min": 2, "max": 2, "requests_per_second": 1})
-    agent = cluster.pid_of("w2")
+    agent = cluster.pid_of("w2.agent")
     os.kill(agent, signal.SIGSTOP)
     try:
         for scaled in (on_cpu, on_requests):

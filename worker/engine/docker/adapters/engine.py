@@ -40,6 +40,7 @@ from skep.worker.engine.docker.adapters.logs import open_log
 from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.preflight import PreflightChecker
 from skep.worker.engine.docker.adapters.prepare import Preparer
+from skep.worker.engine.docker.adapters.probe import ContainerNetwork
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker, TrackedTask
 from skep.worker.engine.docker.adapters.watch import ContainerWatcher
@@ -342,7 +343,7 @@ class DockerEngine:
             raise Rejected(f"task {task_id} is not running")
         return await execution.start(self._api, self._env, task.record.container_id, spec)
 
-    async def find_network(self, task_id: TaskId) -> probe.ContainerNetwork:
+    async def find_network(self, task_id: TaskId) -> ContainerNetwork:
         """Return a running task's network. Raises Rejected or Retryable on failure."""
         return await probe.find_network(self._api, self._get(task_id).record)
 
