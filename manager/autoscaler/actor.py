@@ -25,6 +25,7 @@ from skep.manager.livemetrics.feed import LiveFeed
 from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.orchestrator.core.slots import is_running
 from skep.manager.reconciler.loop import Reconciler
+from skep.manager.services.oneoffs import is_queue_watcher
 from skep.manager.store.core.command import Change
 from skep.runtime.actor import Mailbox
 
@@ -51,8 +52,8 @@ class _Tracked:
 
 def is_relevant(service: Service) -> bool:
     """Return whether a row is a service with a scaling metric, or a queue watcher."""
-    policy, one_off = service.spec.autoscale, service.one_off
-    return bool((policy and policy.has_metric) or (one_off and one_off.watched_revision))
+    policy = service.spec.autoscale
+    return (policy is not None and policy.has_metric) or is_queue_watcher(service)
 
 
 class Autoscaler(Reconciler):

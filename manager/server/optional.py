@@ -17,6 +17,7 @@ from skep.domain.rows.restores import Restore
 from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.reconciler.loop import key_queue
 from skep.manager.reconciler.on_demand import RowFilters, when_row_exists
+from skep.manager.services.oneoffs import is_queue_watcher
 from skep.runtime.actor import Actor, Mailbox
 from skep.runtime.supervisor import Child
 
@@ -77,7 +78,7 @@ def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
 
 
 def _needs_autoscaler(service: Service) -> bool:
-    return bool(service.spec.autoscale or (service.one_off and service.one_off.watched_revision))
+    return service.spec.autoscale is not None or is_queue_watcher(service)
 
 
 def _create_autoscaler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -9,6 +9,11 @@ from skep.domain.storage import write_same_storage
 from skep.manager.store.core.tables import View
 
 
+def is_queue_watcher(service: Service | None) -> bool:
+    """Return whether a row is a run in which the autoscaler reads a sleeping service's queue."""
+    return bool(service and service.one_off and service.one_off.watched_revision)
+
+
 def runs_of(view: View, service: Service) -> list[Service]:
     """Return the runs of a service that are not being removed."""
     return [

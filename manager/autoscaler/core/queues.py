@@ -106,7 +106,7 @@ def _is_obsolete(view: View, watcher: Service) -> bool:
         is_drained = node is not None and node.availability is Availability.DRAIN
         if is_drained or task.lost_at_ns is not None:
             return True
-    return not needs_watcher(view, service)
+    return is_suspended(view, watcher) or not needs_watcher(view, service)
 
 
 def _find_failure(view: View, watcher: Service) -> str:

@@ -23,6 +23,7 @@ from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.volumes import belongs_to_slot
+from skep.manager.services.oneoffs import is_queue_watcher
 from skep.manager.services.restores import locked_reason
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.tables import View
@@ -57,6 +58,8 @@ def hold_blocker(  # noqa: PLR0913 - the options of hold_volume
     """Return why `hold_volume` would be rejected now, or "" if it would succeed."""
     users = find_users(view, volume, node_id)
     users = [task for task in users if not is_in_preview(view, task.service_id, volume)]
+    # The autoscaler removes a queue watcher once its volume is held.
+    users = [task for task in users if not is_queue_watcher(view.get(Service, task.service_id))]
     for task in users:
         if task.node_id is not None and not _is_restartable(view, task) and _may_run(view, task):
             return f"{task.name} is using volume {volume.name}; wait for that run to finish"

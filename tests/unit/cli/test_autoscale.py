@@ -7,12 +7,13 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.control import UpdateServiceRequest
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
 from skep.errors import CallError, Rejected, Retryable
 from skep.explain.transitions import describe_service
 from skep.manager.autoscaler import actor
 from skep.manager.autoscaler.core.queues import QueueSource
 from skep.manager.control.core.services import update_service
+from skep.manager.resources.core import holds
 from skep.manager.store.core.features import check_compatible
 from skep.manager.store.core.transaction import Transaction
 from tests.support.inprocess import Exit, Hold, Run
@@ -261,3 +262,29 @@ def test_unreadable_queue_wakes_the_service(shell: Shell, queue: Queue) -> None:
     assert "hunter2" in succeed(shell, f"service why {NAME}")
     shell.cluster.act_as("bert")
     assert "hunter2" not in succeed(shell, f"service inspect {NAME}")
+
+
+def test_watcher_makes_way_for_a_volume_operation(shell: Shell, queue: Queue) -> None:
+    cluster = shell.cluster
+    text = STACK.format(version="v1", min=0, max=1) + "    volumes: [data:/data]\nvolumes: {data: }"
+    succeed(shell, f"deploy shop -c {shell.file(text)}")
+    queue.expect(0, 0)
+    assert watchers(shell)
+    [volume] = cluster.all(Volume)
+    cluster.write(lambda tx: holds.lock_volume(tx, volume.id, "backup", "backed up"))
+    cluster.write(lambda tx: holds.hold_volume(tx, volume.id, "backup"))
+    cluster.wait_until(lambda: not watchers(shell), timeout_s=20)
+    cluster.write(lambda tx: holds.release(tx, "backup"))
+    cluster.wait_until(lambda: watchers(shell), timeout_s=20)
+    assert count(shell) == 0
+
+
+def test_starting_dependent_keeps_a_consumer_awake(shell: Shell, queue: Queue) -> None:
+    text = STACK.format(version="v1", min=0, max=1) + "  web: {command: web, depends_on: [mail]}"
+    shell.cluster.agents.script("shop_web", Hold())
+    queue.length = 0
+    succeed(shell, f"deploy -d shop -c {shell.file(text)}")
+    shell.cluster.advance(25)
+    assert "autoscaled" not in succeed(shell, f"service why {NAME}")
+    shell.cluster.agents.reset()
+    queue.expect(0, 0)
