@@ -36,6 +36,18 @@ def test_scale_shows_plan_and_applies_it(page: Browser, shared: LocalCluster) ->
     page.sees("2 of 2 running")
 
 
+def test_autoscaled_service_shows_its_decisions(page: Browser, shared: LocalCluster) -> None:
+    queue = ("--autoscale-queue-cmd", "echo 2", "--autoscale-queue-target", "1")
+    shared.skep(
+        "service", "create", "--name", "mailer", "--autoscale-max", "3", *queue, "sleep", "999"
+    )
+    try:
+        page.click("mailer")
+        page.sees("1 to 3 replicas", "autoscaled 1 -> 2: queue length is 2", within="main")
+    finally:
+        shared.skep("service", "rm", "mailer")
+
+
 def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCluster) -> None:
     def break_it(spec: ServiceSpec) -> ServiceSpec:
         run = replace(spec.task.run, command=("sh", "-c", "echo no database; exit 3"), args=())

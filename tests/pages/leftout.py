@@ -32,6 +32,7 @@ LEFT_OUT = {
     ("containers.md", "systemctl try-restart podman.service"): PODMAN,
     ("storage.md", "apt-get install glusterfs-server *"): GLUSTER,
     ("storage.md", "skep storage *"): GLUSTER,
+    ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
     ("moving-volumes.md", "*"): MOVES,
     ("cli.md", "skep volume move *"): MOVES,
     ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
