@@ -16,6 +16,8 @@ async def check_spec_support(caller: Caller, specs: Collection[ServiceSpec]) -> 
     await check_backup_support(caller, specs)
     if any(spec.autoscale is not None for spec in specs):
         await _require_upgraded(caller, "autoscaled services")
+    if any(spec.canary.is_enabled for spec in specs):
+        await _require_upgraded(caller, "canary and blue-green releases")
 
 
 async def _require_upgraded(caller: Caller, features: str) -> None:

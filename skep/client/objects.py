@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 
 from skep.client import execution, forwarding
 from skep.client.calls import ResourceClient
-from skep.client.canary import CanaryOperations
 from skep.client.compatibility import check_spec_support, encode_node_timeout
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
@@ -28,6 +27,7 @@ from skep.client.execution import ExecResult, Execution
 from skep.client.forwarding import Connection
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.control import (
+    AbortServiceRequest,
     AcceptDuplicateRequest,
     CreateNetworkRequest,
     CreateServiceRequest,
@@ -46,6 +46,7 @@ from skep.domain.messages.control import (
     ListTasksRequest,
     ListTasksResponse,
     NetworkView,
+    PromoteServiceRequest,
     RemoveNodeRequest,
     RemoveResponse,
     ResolveImage,
@@ -304,7 +305,7 @@ class Nodes(ResourceClient):
         return await self._caller.call("DismissDuplicate", request, Node)
 
 
-class Services(CanaryOperations):
+class Services(ResourceClient):
     """Operations on services."""
 
     async def get(
@@ -614,6 +615,50 @@ class Services(CanaryOperations):
             request_id=self._caller.ids.new_id(), ref=ref, revision=revision, version=version
         )
         return await self._caller.call("RollbackService", request, Service)
+
+    async def promote(self, ref: str, *, revision: int | None = None) -> Service:
+        """Promote a canary or blue-green release, so that the new revision gets all traffic.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            revision: If set, promote the release only if it is of this revision.
+
+        Returns:
+            The service. Its remaining old tasks are replaced in the background.
+
+        Raises:
+            NotFound: The service does not exist.
+            FailedPrecondition: No such release is in progress, or its tasks are not ready.
+
+        Example:
+            (view,) = await cluster.wait_converged(["web"], timeout_s=120)
+            if view.is_awaiting_promotion:
+                await cluster.services.promote("web", revision=view.service.revision)
+        """
+        request_id = self._caller.ids.new_id()
+        request = PromoteServiceRequest(request_id=request_id, ref=ref, revision=revision)
+        return await self._caller.call("PromoteService", request, Service)
+
+    async def abort(self, ref: str, *, revision: int | None = None) -> Service:
+        """Abort a canary or blue-green release, and return all traffic to the stable revision.
+
+        If the release is part of a stack's deploy, that deploy fails and is rolled back too.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            revision: If set, abort the release only if it is of this revision.
+
+        Returns:
+            The service, which has the stable spec under a new revision number.
+
+        Raises:
+            NotFound: The service does not exist.
+            FailedPrecondition: No such release is in progress, or its old tasks are already being
+                replaced.
+        """
+        request_id = self._caller.ids.new_id()
+        request = AbortServiceRequest(request_id=request_id, ref=ref, revision=revision)
+        return await self._caller.call("AbortService", request, Service)
 
     async def history(self, ref: str, *, allow_stale: bool = False) -> tuple[Revision, ...]:
         """List a service's revisions.

@@ -25,6 +25,8 @@ from skep.manager.endpoints.core.projection import project_service
 from skep.manager.resources.core.quotas import count_of
 from skep.manager.services import canary
 from tests.trace.support.stage import Stage
+from tests.trace.test_holds import ORDER, finish, hold
+from tests.trace.test_partial_rollback import db
 from tests.trace.test_stack_order import after, service
 
 MANUAL = CanaryPolicy(strategy=UpdateStrategy.CANARY, share=25)
@@ -333,6 +335,19 @@ def test_failed_deploy_does_not_restore_a_canary_that_it_superseded() -> None:
     abort(stage)
     wait(stage)
     assert running(stage) == [1, 1, 1, 1]
+
+
+def test_backup_can_stop_a_service_that_awaits_promotion() -> None:
+    stage = cluster()
+    for release in (1, 2):
+        stage.deploy(StackSpec(name="shop", services=(db(1), web(release)), dependencies=ORDER))
+        wait(stage)
+    hold(stage, with_dependents=True)
+    wait(stage, 3600)
+    assert running(stage) == []
+    finish(stage)
+    wait(stage)
+    assert (running(stage), stage.service().is_awaiting_promotion) == ([1, 1, 1, 1, 2], True)
 
 
 def test_restoring_an_earlier_share_does_not_promote() -> None:

@@ -157,3 +157,21 @@ def test_service_without_routes_gets_its_share_by_task_count(site: Site) -> None
     assert "only health is judged" in output
     tasks = {Browser("", port).get(at) for at in site.routers * 30}
     assert sorted(task.version for task in tasks) == ["new", "old"]
+
+
+def test_release_of_a_sleeping_service_wakes_the_stable_revision_too(site: Site) -> None:
+    def sleepy(version: str, **environment: str) -> dict[str, Any]:
+        service = web("sleepy.test", version, share="0%", test_host="next.sleepy.test")
+        del service["deploy"]["replicas"]
+        return service | app(version, **environment) | {"x-autoscale": {"min": 0, "max": 1}}
+
+    deploy(site, "sleepy", web=sleepy("old", START_S="3"))
+    site.cluster.skep("service", "scale", "sleepy_web=0")
+    deploy(site, "sleepy", "--detach", web=sleepy("new"))
+    # The new task is healthy first, but must not get the connection that is held.
+    assert Browser("sleepy.test").get(site.routers[0]).version == "old"
+    site.cluster.skep("service", "wait", "sleepy_web")
+    site.net.settle()
+    assert Browser("next.sleepy.test").get(site.routers[0]).version == "new"
+    site.cluster.skep("service", "promote", "sleepy_web")
+    assert Browser("sleepy.test").get(site.routers[0]).version == "new"
