@@ -87,6 +87,7 @@ SCENARIOS = {
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",
     "rebalance": "tests.sim.scenarios.rebalance:rebalance",
+    "traffic-storm": "tests.sim.scenarios.traffic_storm:traffic_storm",
     "member-data": "tests.sim.scenarios.member_data:member_data",
     "falling-asleep": "tests.sim.scenarios.sleep:falling_asleep",
     "waking": "tests.sim.scenarios.sleep:waking",

@@ -235,6 +235,11 @@ def test_rebalancing_keeps_all_replicas_running(jobs: dict[Job, Future[Any]], jo
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("traffic-storm", 7), ids=_name)
+def test_canaries_scaling_and_rebalancing_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("reboots", 0), ids=_name)
 def test_a_rolling_reboot_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

@@ -1,0 +1,148 @@
+"""Canaries, autoscaling, scale to zero and rebalancing, all at once and with faults.
+
+An operator releases, decides, rolls back and drains at random, while the load changes and nodes and
+leaders fail. The cluster's checkers run throughout. Afterward, every service must run one revision
+at the count that its load needs, wake on a connection, and be balanced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+
+from skep.client import ClientError, Cluster
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.nodes import Availability
+from skep.domain.spec.canary import CanaryPolicy
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
+from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.cluster.load import Load
+from tests.sim.cluster.operator_services import Bad, with_release
+from tests.sim.cluster.routers import ROUTER, SimRouters
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios import canaries
+from tests.sim.scenarios.autoscaling import ON_CPU, ON_QUEUE, QUEUE_URL, wait_for_counts
+from tests.sim.scenarios.judged_canaries import WEB
+from tests.sim.scenarios.sleep import SleepClients, sleeper
+from tests.sim.scenarios.stacks import inject_random_outage
+from tests.sim.scenarios.updates import start_cluster
+
+ACTIONS = 36
+SETTLED_S = 400.0
+LONGEST_OUTAGE_S = 25.0
+POLICIES = (*canaries.POLICIES, WEB.canary, CanaryPolicy())
+UPDATE = replace(WEB.update, healthy_deadline_ns=40 * SECOND_NS)
+SPECS = (
+    replace(WEB, name="s_web", autoscale=ON_CPU, update=UPDATE),
+    replace(canaries.SPEC, name="s_api", update=UPDATE),
+    replace(sleeper("s_docs", 81, idle_s=6), update=UPDATE),
+    ServiceSpec(name="s_mail", task=WEB.task, autoscale=ON_QUEUE, update=UPDATE),
+)
+STACK = StackSpec(
+    name="s",
+    services=SPECS,
+    dependencies=(Dependency(service="s_web", on="s_api", condition=Condition.STARTED),),
+)
+
+
+async def traffic_storm(world: World) -> None:
+    """Run random actions, then end the faults and verify the result."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world)
+        load, routers = Load(cluster), SimRouters(cluster)
+        load.cpus["s_web"], load.queues[QUEUE_URL] = 0.7, 0
+        routers.error_ratio = lambda _, revision, __: 0.01 if revision % 3 else 1 / 3
+        client = await start_cluster(cluster)
+        await client.networks.create(NetworkSpec(name="front"))
+        await client.services.create(ROUTER)
+        await client.stacks.deploy(STACK)
+        await client.stacks.wait(STACK.name, timeout_s=SETTLED_S)
+        await client.rebalancing.set_automatic(True, interval_s=10)
+        storm = _Storm(cluster, client, load)
+        await storm.run()
+        await storm.settle()
+        await storm.verify()
+
+
+class _Storm:
+    def __init__(self, cluster: SimCluster, client: Cluster, load: Load) -> None:
+        self._cluster, self._client, self._load = cluster, client, load
+        self._world, self._rng = cluster.world, cluster.world.rng("traffic storm")
+        self._docs = SleepClients(cluster, "s_docs")
+        self._healed_at = 0.0
+
+    async def run(self) -> None:
+        actions = (self._release, self._decide, self._change_load, self._drain, self._visit)
+        for _ in range(ACTIONS):
+            if self._world.now() > self._healed_at:
+                self._healed_at = self._world.now() + LONGEST_OUTAGE_S
+                inject_random_outage(self._world, self._cluster, self._rng)
+            with contextlib.suppress(ClientError):
+                await self._rng.choice(actions)()
+            await asyncio.sleep(self._rng.uniform(0.0, 6.0))
+
+    async def settle(self) -> None:
+        """Deploy a good release, and promote until it is complete."""
+        client = self._client
+        self._load.cpus["s_web"], self._load.queues[QUEUE_URL] = 0.7, 0
+        await asyncio.sleep(max(self._healed_at - self._world.now(), 0.0))
+        for worker in self._cluster.workers:
+            await client.nodes.update(worker.name, availability=Availability.ACTIVE)
+        specs = (replace(with_release(s, "last"), canary=POLICIES[1]) for s in SPECS)
+        await client.stacks.deploy(replace(STACK, services=tuple(specs)))
+        for _ in range(len(SPECS) + 1):
+            await client.stacks.wait(STACK.name, timeout_s=SETTLED_S)
+            for name in (await client.stacks.status(STACK.name)).awaiting_promotion:
+                await client.services.promote(name)
+
+    async def verify(self) -> None:
+        cluster, client = self._cluster, self._client
+        await wait_for_counts(cluster, s_web=2, s_api=3, s_docs=0, s_mail=0)
+        for _ in range(2):
+            run = await client.rebalancing.wait((await client.rebalancing.start()).run.number)
+        nodes = Counter(process.machine for process in cluster.list_running())
+        if run.moved or max(nodes.values()) - min(nodes.values()) > 1:
+            raise Violation(f"the nodes are not balanced: {nodes}, {run}")
+        await self._docs.visit(cluster.workers[0], 1.0)
+        expected = {spec.name: with_release(spec, "last").task.run for spec in SPECS}
+        for spec in (process.assignment.spec for process in cluster.list_running()):
+            if expected.get(spec.name, spec.task.run) != spec.task.run:
+                raise Violation(f"{spec.name} still runs an earlier release")
+
+    def _with_new_release(self, spec: ServiceSpec) -> ServiceSpec:
+        bad = Bad.CRASH if self._rng.random() < 0.15 else None
+        spec = with_release(spec, f"r{self._rng.randrange(10**6)}", bad)
+        return replace(spec, canary=self._rng.choice(POLICIES))
+
+    async def _release(self) -> None:
+        if self._rng.random() < 0.3:
+            specs = tuple(map(self._with_new_release, SPECS))
+            await self._client.stacks.deploy(replace(STACK, services=specs))
+        else:
+            await self._client.services.change(self._rng.choice(SPECS).name, self._with_new_release)
+
+    async def _decide(self) -> None:
+        if self._rng.random() < 0.2:
+            await self._client.services.rollback(self._rng.choice(SPECS).name)
+            return
+        for spec in SPECS:
+            await canaries.decide(self._client, spec.name, self._rng)
+
+    async def _change_load(self) -> None:
+        self._load.cpus["s_web"] = self._rng.choice((0.2, 0.7, 1.8))
+        self._load.queues[QUEUE_URL] = self._rng.choice((0, 0, 25))
+        await self._client.services.scale("s_api", self._rng.randint(1, 5))
+
+    async def _drain(self) -> None:
+        node = self._rng.choice(self._cluster.workers).name
+        await self._client.nodes.update(node, availability=Availability.DRAIN)
+        await asyncio.sleep(self._rng.uniform(0.0, 5.0))
+        await self._client.nodes.update(node, availability=Availability.ACTIVE)
+        await self._client.rebalancing.start()
+
+    async def _visit(self) -> None:
+        # A connection may fail here, because its task's node or release may be the faulty one.
+        with contextlib.suppress(OSError):
+            await self._docs.visit(self._rng.choice(self._cluster.workers))
