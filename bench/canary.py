@@ -88,7 +88,7 @@ def measure_bad(rate: float, count: int) -> Iterator[Row]:
 
 def measure_freshness(site: Site, trials: int) -> Row:
     """Return the time until a request appears in the metrics history."""
-    shop, ages_s = Shop(site, "fresh").start(), []
+    shop, ages_s = Shop(site, "fresh").start(), list[float]()
 
     def count_errors() -> int:
         response = site.sdk.history.get(HistoryOf.HOSTS, shop.name, since_s=600, step_s=STEP_S)
