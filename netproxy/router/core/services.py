@@ -87,7 +87,7 @@ def build_listing(
 
     Returns `before` if nothing has changed.
     """
-    listed = []
+    listed: list[dict[str, Any]] = []
     targets = tuple(targets)
     labels_of = resolve_claims([_claimant(target.service) for target in targets])
     splitters = {

@@ -12,6 +12,7 @@ from skep.domain.base import replace
 from skep.domain.options.autoscale import AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP_DEFAULTS
 from skep.domain.spec.autoscale import QueueSpec
+from skep.domain.spec.canary import DEFAULT_STEPS, CanaryPolicy, CanaryPromotion
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
@@ -68,6 +69,7 @@ CONTAINER = ContainerSpec(
 POLICY = UpdatePolicy(order=UpdateOrder.STOP_FIRST, failure_action=FailureAction.PAUSE)
 HOOK = Hook(command=("a", "b c"), user="c", working_dir="/d", env=(("E", "f"),))
 FULL = ServiceSpec(
+    canary=CanaryPolicy(promote=CanaryPromotion.AUTO, steps=DEFAULT_STEPS),
     backup=replace(BACKUP_DEFAULTS, volumes=("/data",)),
     autoscale=replace(AUTOSCALE_DEFAULTS, queue=QueueSpec(command=("length",))),
     name="web",
