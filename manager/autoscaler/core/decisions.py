@@ -126,8 +126,6 @@ def write_decision(tx: Transaction, evaluated: Service, decision: Decision) -> N
         return
     if not decision.replicas and find_demand(tx, service):
         return
-    if service.spec.replicas and not decision.replicas and find_demand(tx, service):
-        return
     service = apply_decision(
         tx, service, decision.replicas, decision.reason, decision.limit, check=check_totals
     )
