@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -23,7 +24,7 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Waiting and relayed connections of all services. Each takes about 10 KiB in this process.
+# Waiting and relayed connections of all services.
 NODE_LIMIT = 10_000
 CHUNK_BYTES = 32 * 1024
 # Accepts per iteration of the event loop, so that a flood does not delay endpoint updates.
@@ -65,6 +66,7 @@ class Streams:
         self._env = env
         self._limit = min(limit, NODE_LIMIT)
         self._open: dict[asyncio.Task[None], Destination] = {}
+        self._counts: Counter[Gate] = Counter()
 
     def serve(
         self, listener: socket.socket, route: Callable[[socket.socket], Destination | None]
@@ -101,16 +103,18 @@ class Streams:
             client.setblocking(False)
             if (destination := route(client)) is None:
                 client.close()
-            elif len(self._open) >= self._limit:
+            elif len(self._open) + self._counts[destination.gate] >= self._limit:
+                # No service gets more than it leaves to the others.
                 destination.gate.reject()
                 client.close()
             else:
                 task = self._env.spawn("sleep/connection", _relay(client, destination))
                 self._open[task] = destination
+                self._counts[destination.gate] += 1
                 task.add_done_callback(partial(self._finish, client))
 
     def _finish(self, client: socket.socket, task: asyncio.Task[None]) -> None:
-        del self._open[task]
+        self._counts -= Counter((self._open.pop(task).gate,))
         client.close()
 
 
@@ -118,11 +122,7 @@ async def _relay(client: socket.socket, destination: Destination) -> None:
     dial = partial(_dial, destination)
     try:
         with await destination.gate.connect(destination.network_id, destination.port, dial) as task:
-            # A task may respond and close without reading the whole request. A failed upload
-            # therefore leaves it to the download to end the connection.
-            async with asyncio.TaskGroup() as group:
-                group.create_task(_copy(client, task, may_discard=True))
-                await _copy(task, client, may_discard=False)
+            await _exchange(client, task)
             sockets.close_orderly(task)
             sockets.close_orderly(client)
     except* OSError:
@@ -141,19 +141,40 @@ async def _dial(destination: Destination, endpoint: Endpoint) -> socket.socket:
     return connecting
 
 
-async def _copy(source: socket.socket, sink: socket.socket, *, may_discard: bool) -> None:
+async def _exchange(client: socket.socket, task: socket.socket) -> None:
+    """Copy both directions until they have ended. Raises a group of OSError if one fails."""
+
+    async def upload() -> bool:
+        is_complete = await _copy(client, task)
+        with contextlib.suppress(OSError):
+            task.shutdown(socket.SHUT_WR)
+        return is_complete
+
+    async with asyncio.TaskGroup() as group:
+        # A task may respond and close without reading the whole request, so a failed write ends
+        # the connection only after the response.
+        uploading = group.create_task(upload())
+        if not await _copy(task, client) or (uploading.done() and not uploading.result()):
+            raise ConnectionResetError
+        client.shutdown(socket.SHUT_WR)
+        while not uploading.done():
+            # A silent client must not keep its place after keepalives have found the task gone.
+            if task.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise ConnectionResetError
+            await asyncio.wait((uploading,), timeout=sockets.KEEPALIVE_IDLE_S)
+
+
+async def _copy(source: socket.socket, sink: socket.socket) -> bool:
+    """Copy until the source ends. Return False if a write fails. Raises OSError if a read does."""
     loop = asyncio.get_running_loop()
     while data := await loop.sock_recv(source, CHUNK_BYTES):
         try:
             await loop.sock_sendall(sink, data)
         except OSError:
-            if may_discard:
-                return
-            raise
+            return False
         # Neither call has to yield while data keeps flowing.
         await asyncio.sleep(0)
-    with contextlib.suppress(OSError):
-        sink.shutdown(socket.SHUT_WR)
+    return True
 
 
 def _new_socket(namespace: str | None) -> socket.socket:
