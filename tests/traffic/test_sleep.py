@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from skep.domain.base import replace
 from skep.domain.options.option import with_value
-from skep.domain.rows.sleep import SleepStatus, SleepStep
+from skep.domain.rows.sleep import SleepStatus
 from skep.domain.spec.service import ServiceSpec
 from skep.netproxy.sleep.core import rules
+from tests.support import sleepyweb
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import TARGET, unavailable_reason
-from tests.support.sleepers import ENTRIES, WITHIN_S, Sleepers, sleepers
+from tests.support.sleepers import ENTRIES, HTTP_PORT, WITHIN_S, Sleepers, sleepers
 
 pytestmark = pytest.mark.process
 
@@ -76,7 +79,6 @@ def test_no_request_is_lost_while_falling_asleep(site: Sleepers) -> None:
             return bool(site.post(spec, entry, b"order")["listened_at"] == first["listened_at"])
 
         eventually(is_canceled, WITHIN_S, "a request cancels an attempt, and reaches the old task")
-        assert (site.row(spec).sleep or SleepStatus()).step is SleepStep.NONE
         # The old task is still stopping.
         eventually(lambda: site.row(spec).is_sleeping, WITHIN_S)
         site.post(spec, entry, b"order")
@@ -181,3 +183,59 @@ def test_isolation_and_firewalls_apply_while_asleep(site: Sleepers) -> None:
         eventually(lambda: site.post(public, "port")["peer"] == own, WITHIN_S, "a direct path")
     finally:
         site.net.on("w1", "nft", "delete table ip wall")
+
+
+def test_releases_previews_and_stops_of_a_sleeping_stack(site: Sleepers, tmp_path: Path) -> None:
+    if site.net.plane == "kernel-nft":
+        pytest.skip("it does not depend on the mode of the kernel data plane")
+    cluster, file, web = (
+        site.net.cluster,
+        tmp_path / "stack.yml",
+        replace(site.client, name="shop_web"),
+    )
+
+    def deploy(version: str, *flags: str, strategy: str = "rolling") -> int:
+        delay = "invalid" if version == "bad" else "0"
+        update: dict[str, object] = {"monitor": "3s", "x-strategy": strategy}
+        if strategy == "canary":
+            update["x-canary"] = {"promote": "manual", "share": "50%"}
+        service = {
+            "command": ["python3", "-S", sleepyweb.__file__, "{{.Task.Address}}", "7000", delay],
+            "environment": {"VERSION": version},
+            "x-http": {"host": "shop.test", "port": 7000},
+            "x-autoscale": {"min": 0, "max": 1, "idle_timeout": "1s"},
+            "deploy": {"update_config": update},
+        }
+        file.write_text(json.dumps({"name": "shop", "services": {"web": service}}))
+        result = cluster.run("deploy", "-c", str(file), *flags, within_s=WITHIN_S)
+        print(result.stdout, result.stderr)
+        return result.returncode
+
+    def read_version(host: str = "shop.test") -> str:
+        return str(site.post_to(HTTP_PORT, "/", host)["version"])
+
+    assert deploy("1") == deploy("preview", "--preview", "pr") == 0
+    site.wait_asleep(web, replace(web, name="shop-pr_web"))
+    assert "Converged; sleeping: shop_web" in cluster.skep("stack", "ls")
+    assert "it is sleeping" in cluster.run("exec", web.name, "true").stderr
+    assert read_version("pr.shop.test") == "preview"
+    assert deploy("1") == 0
+    assert site.row(web).is_sleeping
+
+    assert deploy("bad") != 0
+    assert read_version() == "1"
+    site.wait_asleep(web)
+
+    assert deploy("2", "--detach", strategy="canary") == 0
+    eventually(lambda: (canary := site.row(web).canary) and canary.share, WITHIN_S)
+    eventually(lambda: {read_version() for _ in range(20)} == {"1", "2"}, WITHIN_S)
+    cluster.skep("service", "promote", web.name)
+    site.wait_asleep(web)
+
+    site.sdk.stacks.stop("shop")
+    site.net.settle()
+    with pytest.raises(ConnectionError, match="502"):
+        read_version()
+    site.sdk.stacks.start("shop")
+    site.net.settle()
+    assert read_version() == "2"

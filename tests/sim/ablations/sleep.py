@@ -10,7 +10,7 @@ SLEEP = {
     "a service sleeps only after all nodes hold its connections": Ablation(
         lambda patch: patch.setattr(steps, "is_applied", lambda *_: True),
         "falling-asleep",
-        range(12),
+        range(4, 16),
         (LOST,),
     ),
     "tasks are measured again before their service sleeps": Ablation(

@@ -24,6 +24,7 @@ from skep.manager.backups.core import sources
 from skep.manager.endpoints.core.sleep import is_diverted
 from skep.netproxy.core.holding import HOLDER_ID
 from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems
+from tests.sim.cluster.engine import READY_CHECK
 from tests.sim.cluster.machine import Worker
 from tests.sim.environment.world import World
 from tests.sim.scenarios.backups import DESTINATION
@@ -106,7 +107,8 @@ async def falling_asleep(world: World) -> None:
         cluster = SimCluster(world)
         client, web = await start_cluster(cluster), SleepClients(cluster, "web")
         spec = with_value(sleeper("web", 80, 8), "task.placement.constraints", ("node.id==w1",))
-        await client.services.create(spec)
+        # Without a check, each node would send its first connection through the holder anyway.
+        await client.services.create(with_value(spec, "task.run.ready", READY_CHECK))
         await wait_for_services(cluster)
         for number in range(4):
             worker = rng.choice(cluster.workers[1:])
