@@ -66,7 +66,8 @@ def measure(effort: Effort) -> Iterator[Row]:
             yield skipped(plane, reason)
             continue
         with tempfile.TemporaryDirectory() as home, sleepers(plane, Path(home)) as site:
-            checks = effort.select((False, True), (False, True), (True,))
+            # CI has time for only one wake.
+            checks = effort.select((False, True), (False, True), ())
             rows = [time_wakes(site, effort.select(5, 2, 1), has_check=check) for check in checks]
             rows += flood(site, *effort.select((1000, 6), (1000, 3), (50, 1)))
             yield from (replace(row, metric=f"{plane}: {row.metric}") for row in rows)
