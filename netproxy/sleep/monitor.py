@@ -262,5 +262,6 @@ def _as_held(service: ServiceEndpoints, ports: HolderPorts) -> HeldService:
         (label, by_text.get(value.lstrip("0"), "0") if label.endswith(_PORT_LABEL) else value)
         for label, value in service.router_labels
     )
-    fields = msgspec.structs.asdict(service) | {"router_labels": labels}
+    fields = msgspec.structs.asdict(service)
+    fields["router_labels"] = labels
     return HeldService(**fields, holder=ports)

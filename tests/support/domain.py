@@ -42,6 +42,7 @@ from skep.domain.messages import (
     preflight,
     restores,
     session,
+    sleep,
     tables,
 )
 from skep.domain.rows import (
@@ -60,13 +61,27 @@ from skep.domain.rows import (
     updates,
     users,
 )
+from skep.domain.rows import autoscale as autoscalerows
 from skep.domain.rows import backups as backuprows
+from skep.domain.rows import canary as canaryrows
 from skep.domain.rows import images as imagerows
 from skep.domain.rows import oneoffs as oneoffrows
 from skep.domain.rows import reboots as rebootsrows
 from skep.domain.rows import restores as restorerows
+from skep.domain.rows import sleep as sleeprows
+from skep.domain.spec import (
+    autoscale,
+    canary,
+    container,
+    hooks,
+    jobs,
+    order,
+    preview,
+    rules,
+    service,
+    storage,
+)
 from skep.domain.spec import backups as backupspecs
-from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
 MODULES = (
     rebootsrows,
@@ -125,6 +140,12 @@ MODULES = (
     peers,
     recovery,
     paths,
+    autoscale,
+    autoscalerows,
+    canary,
+    canaryrows,
+    sleep,
+    sleeprows,
 )
 BYTES_LIMIT = 20
 # Edge cases that are most likely to expose bugs. Generated text covers all of Unicode except
