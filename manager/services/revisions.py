@@ -228,7 +228,11 @@ def roll_back(  # noqa: PLR0913 - independent options
         The updated service.
     """
     since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
-    spec = _with_changes(since, service, to) if automatic else with_count_of(to.spec, service.spec)
+    spec = (
+        _with_changes(tx, since, service, to)
+        if automatic
+        else with_count_of(tx, to.spec, service.spec)
+    )
     stack, failure = stack_name(tx, service), f"service {service.name} was rolled back"
     failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
     failed_images.clear_failed(tx, stack, () if automatic else (spec,))
@@ -262,14 +266,16 @@ def roll_back(  # noqa: PLR0913 - independent options
     return rolled_back
 
 
-def _with_changes(initial: Revision | None, service: Service, to: Revision) -> ServiceSpec:
+def _with_changes(
+    tx: Transaction, initial: Revision | None, service: Service, to: Revision
+) -> ServiceSpec:
     """Return the spec of `to` with the scaling and stop policy changes made since `initial`."""
-    spec = to.spec if to.spec.autoscale is None else with_count_of(to.spec, service.spec)
+    spec = to.spec if to.spec.autoscale is None else with_count_of(tx, to.spec, service.spec)
     if initial is None:
         return spec
     is_scaled = service.scaled_revision >= max(initial.number, to.number + 1)
     if is_scaled or initial.spec.replicas != service.spec.replicas:
-        spec = with_count_of(spec, service.spec)
+        spec = with_count_of(tx, spec, service.spec)
     if _with_stop_policy_of(initial.spec, service.spec) != initial.spec:
         spec = _with_stop_policy_of(spec, service.spec)
     return spec

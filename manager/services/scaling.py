@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.autoscale import AutoscaleStatus
-from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.objects import Revision, Service, Volume, revision_id
 from skep.domain.spec.modes import with_replicas, with_replicas_of
-from skep.domain.spec.service import ServiceSpec
-from skep.domain.storage import has_writable_storage, writable_storage_of
+from skep.domain.spec.service import ServiceSpec, UpdateOrder
+from skep.domain.storage import retained_targets, writable_storage_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -32,23 +32,32 @@ def scale(tx: Transaction, service: Service, replicas: int) -> Service:
     return scaled
 
 
-def with_count_of(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+def with_count_of(view: View, restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
     """Return the spec that a rollback restores, with the current replica count.
 
     A spec that stores its data differently keeps its own count. For example, four replicas of a
     stateless release must not become four writers of the previous release's SQLite file.
     """
-
-    def layout(spec: ServiceSpec) -> object:
-        return spec.has_members, {(item.kind, item.name) for item in writable_storage_of(spec)}
-
-    has_other_storage = layout(restored) != layout(current) and has_writable_storage(restored)
-    # Only the autoscaled spec has declared that concurrent writers are safe.
-    is_unsafe = has_other_storage or (current.autoscale and has_writable_storage(restored))
-    keeps_own_count = is_unsafe and current.replicas and restored.autoscale is None
-    if restored.mode is not current.mode or keeps_own_count:
+    if restored.mode is not current.mode:
         return restored
+    if current.replicas and restored.autoscale is None and _has_other_data(view, restored, current):
+        # The service may have been scaled to 0 only in order to change its storage.
+        return with_replicas(restored, max(restored.replicas, 1))
     return with_replicas_of(restored, current)
+
+
+def _has_other_data(view: View, restored: ServiceSpec, current: ServiceSpec) -> bool:
+    """Return whether `restored` writes to storage that `current` lacks or uses differently."""
+
+    def list_storage(spec: ServiceSpec) -> set[object]:
+        named = ((item.kind, item.name) for item in writable_storage_of(spec) if item.name)
+        return {*named, *retained_targets(spec, view.all(Volume))}
+
+    storage = list_storage(restored)
+    # Start-first order declares that concurrent writers are safe.
+    ends_overlap = current.update.order is UpdateOrder.START_FIRST is not restored.update.order
+    is_same = (storage, restored.has_members) == (list_storage(current), current.has_members)
+    return bool(storage) and (ends_overlap or not is_same)
 
 
 def autoscale_status_after(service: Service, spec: ServiceSpec) -> AutoscaleStatus | None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import Struct, lookup, replace
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.spec.storage import LOCAL, Mount, MountKind
 from skep.domain.volumes import is_node_local
@@ -228,6 +228,13 @@ def named_targets(spec: ServiceSpec) -> set[str]:
     """Return the normalized targets of all mounts in a spec, except anonymous volumes."""
     mounts = spec.task.run.mounts
     return {normalize_path(mount.target) for mount in mounts if not is_anonymous(mount)}
+
+
+def retained_targets(spec: ServiceSpec, volumes: Iterable[Volume]) -> set[str]:
+    """Return the targets at which a spec would mount its service's retained anonymous volumes."""
+    mounts = (row.anonymous for row in volumes) if may_retain_anonymous_volumes(spec) else ()
+    targets = {mount.target for mount in mounts if mount and spec.name in mount.services}
+    return targets - named_targets(spec)
 
 
 def anonymous_volume_name(task: Task, target: str) -> str:

@@ -7,6 +7,8 @@ import pytest
 from skep.cli.errors import Exit
 from skep.domain.base import replace
 from skep.domain.rows.objects import Revision, revision_id
+from skep.domain.spec.autoscale import AutoscaleSpec
+from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.dockerapi.core.services import spec_index
@@ -15,10 +17,15 @@ from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.operator import Operator
 from tests.trace.support.stage import Stage, spec
+from tests.trace.test_partial_rollback import db
 from tests.trace.test_releases import deployed
+from tests.trace.test_storage_handover import with_retained_volume
 
 __all__ = ["stage"]
 
+VOLUME = Mount(kind=MountKind.VOLUME, source="db", target="/d")
+START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
+ON_CPU = AutoscaleSpec(max_replicas=5, cpu_percent=70)
 FILE = """
     services:
       web: {image: "box:${V:-1}", deploy: {replicas: "${N:-2}"}}
@@ -66,10 +73,38 @@ def test_rollback_skips_scaling_revision_of_previous_release(stage: Stage) -> No
 
 
 def test_rollback_does_not_multiply_writers_of_a_volume(stage: Stage) -> None:
-    stage.create(spec(replicas=1, mounts=(Mount(kind=MountKind.VOLUME, source="db", target="/d"),)))
+    stage.create(spec(replicas=1, mounts=(VOLUME,)))
     stage.update(spec(image="stateless"))
     scale(stage, 4)
     assert stage.roll_back("web").spec.replicas == 1
+
+
+def test_rollback_to_single_writer_restores_its_count(stage: Stage) -> None:
+    stage.create(spec(mounts=(VOLUME,)))
+    stage.update(spec(image="concurrent", mounts=(VOLUME,), update=START_FIRST, replicas=4))
+    assert stage.roll_back("web").spec.replicas == 1
+
+
+def test_rollback_to_volume_of_image_restores_its_count(stage: Stage) -> None:
+    with_retained_volume(stage, 1)
+    scale(stage, 1, "db")
+    stage.update(db(2, mounts=(), scratch_volumes=True, replicas=4))
+    assert stage.roll_back("db").spec.replicas == 1
+
+
+def test_rollback_does_not_repeat_stop_for_maintenance(stage: Stage) -> None:
+    stage.create(spec(mounts=(VOLUME,)))
+    scale(stage, 0)
+    stage.update(spec(mounts=(replace(VOLUME, source="copy"),)))
+    assert stage.roll_back("web").spec.replicas == 1
+
+
+def test_rollback_keeps_count_with_same_anonymous_volume(stage: Stage) -> None:
+    mounts = (replace(VOLUME, source=""),)
+    stage.create(db(1, mounts=mounts))
+    stage.update(db(2, mounts=mounts))
+    scale(stage, 3, "db")
+    assert stage.roll_back("db").spec.replicas == 3
 
 
 def test_docker_api_sees_new_count_and_version(stage: Stage) -> None:

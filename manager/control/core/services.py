@@ -282,7 +282,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     check_files(tx, {"revision": row.spec})
     autoscale.check_retained_volumes(tx, service, row.spec, "revision")
     check_published(tx, {"revision": row.spec})
-    restored = with_count_of(row.spec, service.spec)
+    restored = with_count_of(tx, row.spec, service.spec)
     check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False

@@ -333,7 +333,7 @@ def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
         if service is None or spec.autoscale or spec.replicas == (count := service.spec.replicas):
             continue
         is_scaled = spec.name in current.replicas_kept or deployed.get(spec.name, count) != count
-        if with_count_of(spec, service.spec).replicas != count:
+        if with_count_of(tx, spec, service.spec).replicas != count:
             kept = [name for name in kept if name != spec.name]
         elif is_scaled and spec.name not in kept:
             kept.append(spec.name)
