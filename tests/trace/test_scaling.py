@@ -151,3 +151,14 @@ def test_stack_rollback_reverts_only_counts_from_file(scaled: int, expected: int
     scale(operator.stage, scaled, "s_web")
     operator.stage.deploy(first, is_rollback=True)
     assert state(operator) == ("box:1", expected)
+
+
+def test_recreated_service_does_not_get_count_of_removed_one() -> None:
+    operator = deployed(FILE)
+    scale(operator.stage, 0, "s_api")
+    assert operator.deploy(V="2") == Exit.OK
+    operator.stage.remove("s_api")
+    operator.sleep(10)
+    assert operator.deploy(V="2") == Exit.OK
+    # A service that waits for a dependency is created from this spec.
+    assert {s.name: s.replicas for s in operator.stack.spec.services}["s_api"] == 1

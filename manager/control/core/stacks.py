@@ -340,11 +340,14 @@ def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
     return replace(restored, replicas_kept=tuple(kept))
 
 
-def _without_kept_counts(stack: StackSpec) -> StackSpec:
+def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
     """Clear the replica counts that come from the running services, and not from the stack file."""
     kept = set(stack.replicas_kept)
     services = (
-        replace(s, replicas=0) if s.autoscale or s.name in kept else s for s in stack.services
+        replace(s, replicas=0)
+        if (s.autoscale or s.name in kept) and tx.named(Service, s.name)
+        else s
+        for s in stack.services
     )
     return replace(stack, services=tuple(services))
 
@@ -381,7 +384,7 @@ def _write_stack(
         tx.create(stack)
         add_revision(tx, stack, is_checked=is_checked, request=request)
         return stack
-    if _without_kept_counts(old.spec) == _without_kept_counts(request.spec):
+    if _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec):
         return old
     history = revisions_of(tx, old)
     if not history:
