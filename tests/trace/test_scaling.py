@@ -11,8 +11,10 @@ from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.dockerapi.core.services import spec_index
+from skep.manager.dockerapi.core.services import service_object, spec_index
 from skep.manager.dockerapi.core.specs import current_spec
+from skep.manager.resources.core.scaling import apply_decision
+from skep.manager.store.core.features import mark_upgraded
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.operator import Operator
@@ -162,3 +164,16 @@ def test_recreated_service_does_not_get_count_of_removed_one() -> None:
     assert operator.deploy(V="2") == Exit.OK
     # A service that waits for a dependency is created from this spec.
     assert {s.name: s.replicas for s in operator.stack.spec.services}["s_api"] == 1
+
+
+def test_only_manual_scaling_hides_update_status_from_docker(stage: Stage) -> None:
+    stage.store.commit(mark_upgraded)
+    stage.create(spec(autoscale=ON_CPU))
+    stage.update(spec(autoscale=ON_CPU, image="next"))
+    for _ in range(3):
+        stage.run()
+        stage.advance(10)
+    stage.store.commit(lambda tx: apply_decision(tx, stage.service(), 2, "load"))
+    assert "UpdateStatus" in service_object(stage.store.tables, stage.service())
+    scale(stage, 3)
+    assert "UpdateStatus" not in service_object(stage.store.tables, stage.service())

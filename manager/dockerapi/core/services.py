@@ -124,6 +124,8 @@ def _is_superseded(view: View, service: Service, status: UpdateStatus) -> bool:
     """
     latest = view.get(Revision, revision_id(service.id, service.revision))
     is_finished = status.finished_at_ns is not None and not status.state.is_paused
-    return (
-        is_finished and latest is not None and latest.updated_at_ns > (status.finished_at_ns or 0)
-    )
+    if not is_finished or latest is None:
+        return False
+    # The autoscaler also updates the revision, and must not hide a rollback.
+    changed_at_ns = latest.updated_at_ns if status.is_superseded else latest.created_at_ns
+    return changed_at_ns > (status.finished_at_ns or 0)
