@@ -19,7 +19,7 @@ from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.operator import Operator
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_partial_rollback import db
+from tests.trace.test_partial_rollback import db, deploy
 from tests.trace.test_releases import deployed
 from tests.trace.test_storage_handover import with_retained_volume
 
@@ -177,3 +177,18 @@ def test_only_manual_scaling_hides_update_status_from_docker(stage: Stage) -> No
     assert "UpdateStatus" in service_object(stage.store.tables, stage.service())
     scale(stage, 3)
     assert "UpdateStatus" not in service_object(stage.store.tables, stage.service())
+
+
+@pytest.mark.parametrize("before", ["single", "scaled", "scratch", "removed"])
+def test_retained_volume_of_image_prevents_autoscaling(stage: Stage, before: str) -> None:
+    stage.store.commit(mark_upgraded)
+    with_retained_volume(stage, 1)
+    if before == "scaled":
+        scale(stage, 2, "db")
+    elif before == "scratch":
+        deploy(stage, db(1, mounts=(), autoscale=ON_CPU, scratch_volumes=True))
+    elif before == "removed":
+        stage.remove_stack()
+        stage.run()
+    with pytest.raises(CallError, match="/data is single-writer"):
+        deploy(stage, db(1, mounts=(), autoscale=ON_CPU))

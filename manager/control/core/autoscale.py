@@ -6,10 +6,10 @@ from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.modes import scaling_error, with_replicas_of
 from skep.domain.spec.service import ServiceSpec
-from skep.domain.storage import is_single_replica
+from skep.domain.storage import is_single_replica, retained_targets
 from skep.errors import invalid_field
 from skep.manager.rpc.errors import failed_precondition
-from skep.manager.services.anonymous import volumes_of_service, volumes_of_slot
+from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.store.core.tables import View
 
 
@@ -31,15 +31,22 @@ def with_requested_count(spec: ServiceSpec, current: ServiceSpec, replicas: int)
     return with_replicas_of(spec, current) if replicas == current.replicas else spec
 
 
-def check_retained_volumes(view: View, service: Service, spec: ServiceSpec, field: str) -> None:
+def check_retained_volumes(
+    view: View, service: Service, spec: ServiceSpec, field: str, *, is_new: bool = False
+) -> None:
     """Raise CallError if autoscaling would add replicas to a service with an image's volume.
 
-    Stateless validation cannot see such volumes, because they are not in the spec.
+    Stateless validation cannot see such volumes, because they are not in the spec. A new service
+    (`is_new`) inherits them from a removed service with the same name.
     """
-    if spec.autoscale is None or is_single_replica(spec) or not is_single_replica(service.spec):
+    if spec.autoscale is None or is_single_replica(spec):
         return
     volumes = volumes_of_service(view, service, view.all(Volume))
-    for target in volumes_of_slot(service, spec, 1, volumes):
+    targets = retained_targets(spec, volumes)
+    if not is_new and service.spec.autoscale and not is_single_replica(service.spec):
+        # An automatic rollback can lead to this state, which must not block further changes.
+        targets -= retained_targets(service.spec, volumes)
+    for target in sorted(targets):
         raise failed_precondition(
             f"service {service.name!r} cannot be autoscaled above 1 replica, because its anonymous "
             f"volume {target} is single-writer storage; set 'x-scratch-volumes: true' if its data "

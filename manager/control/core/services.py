@@ -203,6 +203,7 @@ def add_service(
     """Store a new service and its first revision."""
     check_name_free(tx, Service, spec.name, field)
     service = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack_id)
+    autoscale.check_retained_volumes(tx, service, spec, field, is_new=True)
     revisions.create(tx, service)
     return service
 
