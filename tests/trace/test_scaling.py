@@ -7,10 +7,13 @@ import pytest
 from skep.cli.errors import Exit
 from skep.domain.base import replace
 from skep.domain.rows.objects import Revision, revision_id
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
+from skep.manager.autoscaler.core.capacity import CapacitySearch
 from skep.manager.dockerapi.core.services import service_object, spec_index
 from skep.manager.dockerapi.core.specs import current_spec
 from skep.manager.resources.core.scaling import apply_decision
@@ -192,3 +195,24 @@ def test_retained_volume_of_image_prevents_autoscaling(stage: Stage, before: str
         stage.run()
     with pytest.raises(CallError, match="/data is single-writer"):
         deploy(stage, db(1, mounts=(), autoscale=ON_CPU))
+
+
+@pytest.mark.parametrize(("mounts", "replicas"), [((VOLUME,), 1), ((), 3)])
+def test_paused_update_does_not_autoscale_previous_single_writer(
+    stage: Stage, mounts: tuple[Mount, ...], replicas: int
+) -> None:
+    stage.store.commit(mark_upgraded)
+    stage.create(spec(mounts=mounts))
+    stage.run()
+    stage.update(spec(image="stateless", autoscale=ON_CPU))
+    stage.settle()
+    stage.fail("web.1", TaskState.REJECTED)
+    stage.settle()
+    update = stage.service().update
+    assert update is not None
+    assert update.state is UpdateState.PAUSED
+    search = CapacitySearch(stage.store.tables, stage.service(), 3)
+    while not search.is_finished:
+        search.fill_next_node()
+    assert search.replicas == replicas
+    assert ("single-writer" in search.limit) is bool(mounts)

@@ -9,13 +9,15 @@ from collections import Counter
 
 from skep.domain.base import TaskId, replace
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.storage import forbids_overlap, has_writable_storage
 from skep.manager.orchestrator.core.desired_slots import revision_for_new_slots
 from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.scheduler.core.filters import explain, first_failed_filter, loads_by_node
 from skep.manager.scheduler.core.place import count_loads
 from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.volumes import VolumeLocations
+from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
 
@@ -43,6 +45,9 @@ class CapacitySearch:
         self._requirements = VolumeLocations(view.all(Volume), loads).restrict(requirements)
         allowed = self._requirements.nodes
         self._loads = [load for id_, load in loads.items() if allowed is None or id_ in allowed]
+        self._is_single_writer = desired > 1 and _is_single_writer(view, task)
+        if self._is_single_writer:
+            self._loads = []
 
     @property
     def is_finished(self) -> bool:
@@ -54,6 +59,8 @@ class CapacitySearch:
         """Why the desired count does not fit, or "" if it does."""
         if self.replicas >= self._desired:
             return ""
+        if self._is_single_writer:
+            return "new replicas would run a revision that has single-writer storage or members"
         return (
             f"no capacity for more replicas: {explain(self._rejections, self._requirements.pins)}"
         )
@@ -78,3 +85,17 @@ class CapacitySearch:
     def _count_tasks(self, replicas: int) -> int:
         """Return the number of tasks for a replica count, including a release's extra tasks."""
         return replicas + (0 if self._canary is None else self._canary.count_tasks(replicas, -1))
+
+
+def _is_single_writer(view: View, new: Task) -> bool:
+    """Return whether a new replica would be a second writer, or a new member.
+
+    While an update is paused, new replicas run the previous spec, which may predate `x-autoscale`.
+    """
+    spec = spec_of(view, new.service_id, new.revision)
+    assert spec is not None, new.service_id
+    tasks = [t for t in view.tasks_of_service(new.service_id) if t.revision == new.revision]
+    has_retained = any(task.volumes and task.is_wanted for task in tasks)
+    return (
+        spec.has_members or has_retained or (has_writable_storage(spec) and forbids_overlap(spec))
+    )
