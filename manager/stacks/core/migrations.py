@@ -14,7 +14,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import RestartCondition
-from skep.manager.services.oneoffs import runs_of
+from skep.manager.services.oneoffs import is_queue_watcher, runs_of
 from skep.manager.store.core.tables import View
 
 
@@ -30,7 +30,8 @@ def find_migrations(view: View, stack: Stack, release: StackUpdate) -> tuple[str
             yield service.name
         if is_changed and per_replica(service.spec.task.run.pre_start):
             yield f"the pre_start hook of {service.name}"
-        if any(run.created_at_ns >= since_ns for run in runs_of(view, service)):
+        runs = (run for run in runs_of(view, service) if not is_queue_watcher(run))
+        if any(run.created_at_ns >= since_ns for run in runs):
             yield describe_run(service)
 
     services = (view.named(Service, spec.name) for spec in stack.spec.services)

@@ -14,6 +14,7 @@ from skep.manager.autoscaler import actor
 from skep.manager.autoscaler.core.queues import QueueSource
 from skep.manager.control.core.services import update_service
 from skep.manager.resources.core import holds
+from skep.manager.stacks.core.migrations import find_migrations
 from skep.manager.store.core.features import check_compatible
 from skep.manager.store.core.transaction import Transaction
 from tests.support.inprocess import Exit, Hold, Run
@@ -288,3 +289,12 @@ def test_starting_dependent_keeps_a_consumer_awake(shell: Shell, queue: Queue) -
     assert "autoscaled" not in succeed(shell, f"service why {NAME}")
     shell.cluster.agents.reset()
     queue.expect(0, 0)
+
+
+def test_watcher_is_not_mistaken_for_a_migration(shell: Shell, queue: Queue) -> None:
+    succeed(shell, f"deploy {file(shell, low=0)}")
+    queue.expect(0, 0)
+    stack = shell.cluster.stack("shop")
+    assert watchers(shell)
+    assert stack.update is not None
+    assert find_migrations(shell.cluster.tables, stack, stack.update) == ()
