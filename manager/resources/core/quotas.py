@@ -1,7 +1,7 @@
 """Tracks each deployer's resource usage and rejects changes that exceed their quota.
 
 An object is charged to the deployer who last modified it, whose name is written to its row in the
-same transaction. Once an admin modifies it, it is not charged to anyone.
+same transaction. Once an admin modifies it, it is not charged to anyone; see `set_owner`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from skep.domain.volumes import is_node_local, is_templated_shared_volume, slot_
 from skep.errors import CallError, Code
 from skep.manager.allocator.core.subnets import DEPLOYER_POOL_FRACTION, pool_usage_fraction
 from skep.manager.orchestrator.core.schedule import ACTIVE_LIMIT
-from skep.manager.services.revisions import stack_name
+from skep.manager.services.revisions import same_tasks, stack_name
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -311,11 +311,22 @@ def _check_subnets(tx: Transaction, user: User) -> None:
 
 
 def set_owner(tx: Transaction, owner: str) -> None:
-    """Set the owner of each changed row. The row is charged to the owner's quota."""
-    for _, changed in tuple(tx.rows()):
+    """Set the owner of each changed row. The row is charged to the owner's quota.
+
+    An admin (`owner` is "") takes over an autoscaled service only by changing its tasks or its
+    `x-autoscale`. Otherwise, scaling it down would let it grow to the deployer's maximum.
+    """
+    for old, changed in tuple(tx.rows()):
         row: Any = changed
-        if type(row) in OWNED and row.owner != owner:
+        if type(row) in OWNED and row.owner != owner and (owner or not _keeps_owner(tx, old, row)):
             tx.update(replace(row, owner=owner))
+
+
+def _keeps_owner(view: View, old: Object | None, new: Object) -> bool:
+    if not (isinstance(old, Service) and isinstance(new, Service) and new.spec.autoscale):
+        return False
+    is_same = old.spec.autoscale == new.spec.autoscale and same_tasks(old.spec, new.spec)
+    return is_same and view.get(User, new.owner) is not None
 
 
 def _log_bytes(row: Object | None) -> int:

@@ -298,3 +298,19 @@ def test_watcher_is_not_mistaken_for_a_migration(shell: Shell, queue: Queue) -> 
     assert watchers(shell)
     assert stack.update is not None
     assert find_migrations(shell.cluster.tables, stack, stack.update) == ()
+
+
+def test_admin_operations_do_not_lift_the_quota(shell: Shell, queue: Queue) -> None:
+    add_deployer(shell, "anna", "shop")
+    succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
+    succeed(shell, "user limit anna --tasks 2")
+    shell.cluster.act_as("anna")
+    succeed(shell, f"deploy {file(shell)}")
+    queue.expect(1000, 2)
+    shell.cluster.act_as("olga")
+    succeed(shell, f"service scale -d {NAME}=1")
+    succeed(shell, f"service restart {NAME}")
+    shell.cluster.advance(20)
+    assert count(shell) == 2
+    succeed(shell, f"service update -d --autoscale-max 5 {NAME}")
+    queue.expect(1000, 5)
