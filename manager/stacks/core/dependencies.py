@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
@@ -192,7 +192,10 @@ class DependencyChecker:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
         if status.service.holds and status.desired:
             return False
-        if status.is_converged or (status.service.is_updated and not self._unready_tasks(status)):
+        # A completed update says nothing about a service that has slept since.
+        is_waking = status.service.spec.can_sleep and not status.running
+        is_updated = status.service.is_updated and not is_waking
+        if status.is_converged or (is_updated and not self._unready_tasks(status)):
             return True
         if status.phase is not Phase.STARTING or not status.running:
             return False
@@ -328,6 +331,10 @@ class DependencyChecker:
         """Return the time by which a service must be healthy."""
         since_ns = change.since_ns if change is not None and change.since_ns else 0
         spec = status.service.spec
+        # Scaling updates the current revision. New replicas get the full time to start.
+        row = self._view.get(Revision, revision_id(status.service.id, status.service.revision))
+        if row is not None and row.updated_at_ns > row.created_at_ns:
+            since_ns = max(since_ns, row.updated_at_ns)
         # A task that was ready gets the full time to recover, however long the deploy has run.
         unready_at_ns = (task.ready_changed_at_ns for task in self._unready_tasks(status))
         since_ns = max(

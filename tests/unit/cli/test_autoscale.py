@@ -314,3 +314,32 @@ def test_admin_operations_do_not_lift_the_quota(shell: Shell, queue: Queue) -> N
     assert count(shell) == 2
     succeed(shell, f"service update -d --autoscale-max 5 {NAME}")
     queue.expect(1000, 5)
+
+
+def test_dependent_waits_until_an_updated_service_has_woken(shell: Shell, queue: Queue) -> None:
+    succeed(shell, f"deploy {file(shell, low=0)}")
+    succeed(shell, f"deploy {file(shell, 'v2', low=0)}")
+    queue.expect(0, 0)
+    shell.cluster.agents.script(NAME, Hold())
+    text = STACK.format(version="v2", min=0, max=6) + "  web: {command: web, depends_on: [mail]}"
+    succeed(shell, f"deploy -d shop -c {shell.file(text)}")
+    queue.expect(0, 1)
+    shell.cluster.advance(3)
+    assert shell.cluster.tables.named(Service, "shop_web") is None
+    shell.cluster.agents.reset()
+    succeed(shell, "stack wait shop")
+
+
+def test_scale_up_during_a_long_deploy_gets_time_to_start(shell: Shell, queue: Queue) -> None:
+    cluster = shell.cluster
+    text = STACK.format(version="v1", min=1, max=6)
+    text += "  import: {command: import, deploy: {mode: replicated-job}}"
+    cluster.agents.script("shop_import", Hold())
+    text = text.replace("monitor: 0s", "monitor: 0s, x-healthy-deadline: 10s")
+    succeed(shell, f"deploy -d shop -c {shell.file(text)}")
+    cluster.advance(15)
+    cluster.agents.script(NAME, Hold(), slot=2)
+    queue.expect(20, 2)
+    cluster.advance(2)
+    assert "not healthy after" not in str(cluster.stack("shop").update)
+    cluster.wait_until(lambda: "not healthy after" in str(cluster.stack("shop").update))
