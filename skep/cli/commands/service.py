@@ -203,11 +203,16 @@ def scale(options: ServiceScaleOptions) -> None:
         async with _storage_notes(cluster, updated, options):
             await _wait(cluster, updated, options)
         for service in () if options.detach else updated:
-            count = (await cluster.services.get(service.id)).service.spec.replicas
-            if count != service.spec.replicas:
-                raise Superseded(f"{service.name}: superseded by a request to scale to {count}")
+            await _check_count(cluster, service)
 
     session.run(options, script)
+
+
+async def _check_count(cluster: Cluster, scaled: Service) -> None:
+    """Raise Superseded if a service has converged on another count than the requested one."""
+    count = (await cluster.services.get(scaled.id)).service.spec.replicas
+    if count != scaled.spec.replicas:
+        raise Superseded(f"{scaled.name}: superseded; it was scaled to {count} in the meantime")
 
 
 @contextlib.asynccontextmanager
@@ -305,6 +310,8 @@ def update(options: ServiceUpdateOptions) -> None:
         await _warn_of_interruptions(cluster, [service], options)
         async with _storage_notes(cluster, [service], options):
             await _wait(cluster, [service], options)
+        if options.replicas is not None and not options.detach:
+            await _check_count(cluster, service)
 
     session.run(options, script)
 

@@ -343,3 +343,10 @@ def test_scale_up_during_a_long_deploy_gets_time_to_start(shell: Shell, queue: Q
     cluster.advance(2)
     assert "not healthy after" not in str(cluster.stack("shop").update)
     cluster.wait_until(lambda: "not healthy after" in str(cluster.stack("shop").update))
+
+
+def test_update_of_count_fails_if_superseded(shell: Shell, queue: Queue) -> None:
+    succeed(shell, f"deploy {file(shell)}")
+    shell.cluster.agents.script(NAME, Hold(), slot=2)
+    assert shell.skep(f"service update --replicas 2 {NAME}") == 5
+    assert "scaled to 1 in the meantime" in shell.err
