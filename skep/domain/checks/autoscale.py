@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.autoscale import TOLERANCE, AutoscaleSpec, QueueSpec
 from skep.domain.spec.routing import routing_of
@@ -88,7 +90,7 @@ def _check_metrics(spec: ServiceSpec, policy: AutoscaleSpec, field: str) -> None
         )
     if policy.queue is not None:
         _check_queue(policy.queue, f"{field}.queue")
-        if spec.task.engine == PROCESS and spec.task.run.user.partition(":")[0] in ("root", "0"):
+        if spec.task.engine == PROCESS and re.match(r"(root|0+)(:|$)", spec.task.run.user):
             raise invalid_field(
                 f"{field}.queue",
                 "it would be read as the node's root user; remove 'user', or use a container",

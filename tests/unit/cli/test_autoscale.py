@@ -107,6 +107,7 @@ def add_deployer(shell: Shell, name: str, stack: str) -> None:
         ("max: 2, queue: {command: a}", "", "items per replica"),
         ("max: 2, queue: {url: 'file:///a', target: 1}", "", "HTTP or HTTPS URL"),
         ("max: 2, queue: {command: a, target: 1}", "user: root", "root user"),
+        ("max: 2, queue: {command: a, target: 1}", "user: '00:5'", "root user"),
     ],
 )
 def test_invalid_settings(shell: Shell, settings: str, more: str, error: str) -> None:
