@@ -239,3 +239,15 @@ def test_automatic_mode_retries_a_failed_move_after_an_hour(stage: Stage) -> Non
 def test_short_interval_is_rejected(stage: Stage) -> None:
     with pytest.raises(Rejected, match="between 10s and 24h"):
         set_interval(stage, 1)
+
+
+@pytest.mark.parametrize("by_name", [True, False])
+def test_moving_task_can_be_restarted(stage: Stage, by_name: bool) -> None:
+    crowd(stage, spec(replicas=2))
+    [move] = plan(stage)
+    start(stage)
+    new = stage.restart_task(move.task_name if by_name else move.task_id)
+    assert new.destination_id is None
+    wait(stage, 30)
+    assert count(stage).total() == 2
+    assert move.task_id not in {task.id for task in stage.tasks() if task.is_wanted}

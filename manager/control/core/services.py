@@ -30,6 +30,7 @@ from skep.errors import CallError, Code, Rejected, invalid_field
 from skep.manager.control.core import autoscale
 from skep.manager.control.core.backups import check_backups
 from skep.manager.orchestrator.core.disruptions import describe_violation
+from skep.manager.orchestrator.core.plan import Decision
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import is_running, sort_by_age
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
@@ -168,6 +169,12 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
     """
     task = find(tx, Task, request.ref)
     service = tx.get(Service, task.service_id)
+    for other in tuple(tx.tasks_of_service(task.service_id)):
+        if other.destination_id is not None and other.id != task.id:
+            # Rebalancing may abandon its provisional task, so a restart cannot rely on it.
+            decision = Decision()
+            decision.discard_provisional(other, "a task is being restarted")
+            tx.update(decision.updated[other.id])
     tasks = select_track(tx, task, tx.tasks_of_service(task.service_id))
     slot_tasks = sort_by_age(
         candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
