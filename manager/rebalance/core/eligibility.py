@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from skep.domain.members import is_numbered
-from skep.domain.rows.objects import Service
+from skep.domain.rows.nodes import Node, supports_task_streams
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, RestartCondition, ServiceMode
-from skep.domain.storage import StorageKind, has_writable_storage, writable_storage_of
+from skep.domain.storage import (
+    StorageKind,
+    has_writable_storage,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    writable_storage_of,
+)
 from skep.domain.updates import find_overlap_obstacle
 from skep.manager.orchestrator.core.slots import is_up_to_date
 from skep.manager.orchestrator.core.snapshot import Snapshot
@@ -63,6 +70,15 @@ def _find_in_status(view: View, snapshot: Snapshot) -> str:
     if service.holds or service.queued_at_ns is not None or not has_replicas(service):
         return "it is being stopped or started"
     tasks = [task for task in snapshot.tasks if task.is_wanted]
+    is_retaining = is_single_replica(service.spec) and may_retain_anonymous_volumes(service.spec)
+    if is_retaining and any(_may_have_volumes(view, task) for task in tasks):
+        return "its image may have volumes that are not recorded yet; upgrade its node"
     is_ready = all(is_up_to_date(snapshot, task) for task in tasks)
     is_complete = len(tasks) == len({task.slot for task in tasks}) == service.spec.replicas
     return "" if is_ready and is_complete else "not all of its replicas are ready"
+
+
+def _may_have_volumes(view: View, task: Task) -> bool:
+    """A 0.2.0 agent does not report a container's anonymous volumes, and deletes them with it."""
+    node = view.get(Node, task.node_id or "")
+    return bool(task.status.volumes) or (node is not None and not supports_task_streams(node))
