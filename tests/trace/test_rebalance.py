@@ -20,6 +20,7 @@ from skep.domain.rows.rebalance import (
     StartRebalanceRequest,
     TaskMove,
 )
+from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.states import TaskState, Writer
 from skep.domain.spec.service import (
     DOCKER,
@@ -200,6 +201,7 @@ CANCEL = partial(api.cancel_rebalance, request=CancelRebalanceRequest(request_id
         (lambda stage: stage.set_availability("new", Availability.DRAIN), 2),
         (lambda stage: stage.kill_node("n1"), 2),
         (lambda stage: stage.store.commit(CANCEL), 2),
+        (lambda stage: stage.store.commit(lambda tx: tx.create(Reboot(id="r", pending=()))), 2),
     ],
 )
 def test_other_changes_take_precedence(

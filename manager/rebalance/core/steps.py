@@ -72,7 +72,11 @@ def advance_move(tx: Transaction, silent_ns: SilentNs) -> None:
             tx.update(replace(state, current=None))
     elif not (snapshot and old and new and old.is_wanted and new.is_wanted):
         abandon_move(tx, _INTERRUPTED)
-    elif error := eligibility.find_obstacle(tx, snapshot) or _find_failure(tx, snapshot, new):
+    elif (
+        error := eligibility.find_cluster_obstacle(tx)
+        or eligibility.find_obstacle(tx, snapshot)
+        or _find_failure(tx, snapshot, new)
+    ):
         abandon_move(tx, error)
     elif is_proven(snapshot, new):
         tx.update(replace(new, destination_id=None))
