@@ -108,7 +108,11 @@ def nodes_and_services() -> list[dict[str, Any]]:
         read("ListServices", {}, {"services": [{"service": {"id": "$web"}}]}),
         write(
             "UpdateService",
-            {"ref": "web", "version": "$version", "spec": service("web", COMMAND, replicas=3)},
+            {
+                "ref": "web",
+                "version": "$version",
+                "spec": service("web", COMMAND, replicas=3, labels={"tier": "front"}),
+            },
             {"revision": "2"},
         ),
         write(
@@ -127,7 +131,7 @@ def nodes_and_services() -> list[dict[str, Any]]:
             {"from_version": "$version", "kinds": ["service"]},
             answers=[
                 {"service": {"id": "$web", "spec": {"replicas": "3"}}},
-                {"service": {"id": "$web", "spec": {"replicas": "2"}}},
+                {"service": {"id": "$web", "revision": "3", "spec": {"replicas": "3"}}},
             ],
         ),
         read("GetService", {"ref": "nothing"}, {}, fails="NOT_FOUND"),

@@ -49,9 +49,11 @@ START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
 @pytest.fixture
 def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     """Return a cluster with one node."""
-    create = partial(Rebalancer, silent_ns=lambda task: stage.silent_ns.get(task.node_id, 0))
+    silent_ns: dict[str | None, int | None] = {}
+    create = partial(Rebalancer, silent_ns=lambda task: silent_ns.get(task.node_id, 0))
     monkeypatch.setitem(ACTORS, "rebalancer", (create, Writer.ORCHESTRATOR))
-    stage: Stage = Stage()
+    stage = Stage()
+    stage.silent_ns = silent_ns
     stage.store.commit(mark_upgraded)
     stage.register("n1", labels=(("zone", "a"),))
     return stage

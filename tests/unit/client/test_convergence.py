@@ -210,7 +210,7 @@ def test_wait_fails_when_revision_is_superseded(harness: Harness) -> None:
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2)
-        await sdk.services.scale("web", 5)
+        await sdk.services.update("web", replace(V2, labels=(("tier", "front"),)))
         harness.wait_for(UpdateState.COMPLETED)
         assert await harness.expect_failure(sdk, service, Superseded) == (
             "web: revision 2 was superseded by revision 3"

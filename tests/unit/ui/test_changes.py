@@ -214,6 +214,8 @@ def test_minimum_roles_match_api_permissions() -> None:
         "remove-file": "Control/RemoveSecret",
         "availability": "Control/UpdateNode",
         "label": "Control/UpdateNode",
+        "rebalance": "Control/StartRebalance",
+        "auto-rebalance": "Control/SetAutoRebalance",
         "role": "Identity/SetNodeRole",
     }
     service_actions = {*SERVICE_ACTIONS, "edit", "rollback"}
