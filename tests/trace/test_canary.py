@@ -24,6 +24,7 @@ from skep.manager.control.core.canary import abort_service, promote_service
 from skep.manager.endpoints.core.projection import project_service
 from skep.manager.resources.core.quotas import count_of
 from skep.manager.services import canary
+from skep.manager.services.revisions import spec_of
 from tests.trace.support.stage import Stage
 from tests.trace.test_holds import ORDER, finish, hold
 from tests.trace.test_partial_rollback import db
@@ -359,15 +360,21 @@ def test_restoring_an_earlier_share_does_not_promote() -> None:
     assert (running(stage), len(buckets(stage))) == ([1, 1, 1, 1, 2], 5)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [*range(4), 170])
 def test_random_operations_never_expose_an_unpromoted_revision(seed: int) -> None:
     rng = Random(seed)
     policy = rng.choice((BLUE_GREEN, replace(MANUAL, share=0)))
-    stage, promoted = releasing(policy), {1}
+    stage, promoted = releasing(policy), {web(1).task.run.command}
+
+    def command_of(revision: int) -> tuple[str, ...]:
+        # A rollback assigns a new task revision if the original has left the history.
+        spec = spec_of(stage.store.tables, stage.service().id, revision)
+        assert spec is not None
+        return spec.task.run.command
 
     def approve() -> None:
         promote(stage)
-        promoted.add(stage.service().task_revision)
+        promoted.add(stage.service().spec.task.run.command)
 
     def crash() -> None:
         if tasks := [
@@ -389,7 +396,12 @@ def test_random_operations_never_expose_an_unpromoted_revision(seed: int) -> Non
     for _ in range(80):
         with contextlib.suppress(CallError):
             rng.choice(operations)()
-        assert set(exposed(stage)) <= promoted, stage.events()
+        assert set(map(command_of, exposed(stage))) <= promoted, stage.events()
+    stage.register("w2")
+    wait(stage)
+    if status(stage).state.is_paused:
+        stage.update(stage.service().spec)
+        wait(stage)
     stage.update(web(10, policy))
     wait(stage)
     promote(stage)
