@@ -1,17 +1,44 @@
-"""Promotes and aborts canary and blue-green releases at a user's request."""
+"""Admits, promotes and aborts canary and blue-green releases at a user's request."""
 
 from __future__ import annotations
 
+from skep.domain.checks.canary import check_can_run_alongside
 from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.storage import may_retain_anonymous_volumes, named_targets
 from skep.manager.orchestrator.core.canary import find_healthy_at_ns, split_tracks
 from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services import canary
+from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.services.authors import author_of
+from skep.manager.services.revisions import spec_of
+from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
+
+
+def check_release(view: View, old: Service, new: Service, field: str) -> None:
+    """Check that the release that a spec change starts or modifies, if any, is safe.
+
+    Raises:
+        Rejected: The two revisions cannot run at the same time.
+    """
+    status = new.canary
+    if status is None or not status.phase.keeps_stable:
+        return
+    if old.canary is not None and new.revision == old.revision:
+        return
+    stable = spec_of(view, old.id, status.stable_revision) or old.spec
+    # A stopped or sleeping service has no task that lists its image's volumes.
+    volumes = volumes_of_service(view, old, view.all(Volume))
+    targets = {volume.anonymous.target for volume in volumes if volume.anonymous is not None}
+    has_image_volume = any(
+        may_retain_anonymous_volumes(spec) and targets - named_targets(spec)
+        for spec in (stable, new.spec)
+    )
+    check_can_run_alongside(new.spec, stable, field, has_image_volume=has_image_volume)
 
 
 def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:

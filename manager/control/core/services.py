@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from skep.domain.base import ServiceId, StackId, TaskId, replace
-from skep.domain.checks.canary import check_can_run_alongside
 from skep.domain.checks.service import check_service
 from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
 from skep.domain.messages.control import (
@@ -29,6 +28,7 @@ from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
 from skep.manager.control.core import autoscale
 from skep.manager.control.core.backups import check_backups
+from skep.manager.control.core.canary import check_release
 from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestrator.core.plan import Decision
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
@@ -242,11 +242,7 @@ def change_service(
         )
     autoscale.check_retained_volumes(tx, service, spec, field)
     changed = revisions.change(tx, service, spec, start_run=start_run, is_rollback=not start_run)
-    canary = changed.canary
-    if canary is not None and changed.revision != service.revision and canary.phase.keeps_stable:
-        stable = revisions.spec_of(tx, service.id, canary.stable_revision) or service.spec
-        tasks = (task for task in tx.tasks_of_service(service.id) if not task.is_terminal)
-        check_can_run_alongside(spec, stable, tasks, field)
+    check_release(tx, service, changed, field)
     return changed
 
 

@@ -19,6 +19,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
+from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
 from skep.manager.orchestrator.core.desired_slots import DesiredSlots, desired_slots
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.slots import Slot, is_done, is_given_up, is_running, slots_of
@@ -106,6 +107,16 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
     status, canary = snapshot.service.update, snapshot.service.canary
     assert status is not None, snapshot.service
     assert canary is not None, snapshot.service
+    if target := _find_single_writer_volume(snapshot):
+        if canary.phase.is_undecided:
+            plan.rollback_reason = (
+                f"two revisions cannot run at once, because the anonymous volume {target} of a "
+                "single replica is single-writer storage; use the 'rolling' strategy, or set "
+                "'x-scratch-volumes: true' if its data is disposable"
+            )
+        else:
+            plan.update = replace(status, canary=replace(canary, phase=CanaryPhase.PROMOTED))
+        return
     if snapshot.service.holds:
         return
     if failure := _find_crash(track) or _find_overdue(track, canary, plan):
@@ -167,6 +178,22 @@ def _is_due(now_ns: int, due_at_ns: int, plan: Plan) -> bool:
     if now_ns < due_at_ns:
         plan.recheck(due_at_ns)
     return now_ns >= due_at_ns
+
+
+def _find_single_writer_volume(snapshot: Snapshot) -> str:
+    """Return the path of an image's volume that the service must retain, or "".
+
+    Admission cannot see a volume that only the new image declares, or a scale-down to one replica.
+    """
+    if snapshot.spec.update.order is not None:
+        return ""
+    for task in snapshot.tasks:
+        volumes = task.volumes or task.status.volumes
+        if volumes and task.is_wanted:
+            may_retain = may_retain_anonymous_volumes(snapshot.spec_for(task))
+            if task.retains_volumes or (may_retain and is_single_replica(snapshot.spec)):
+                return volumes[0][0]
+    return ""
 
 
 def _find_crash(track: Track) -> tuple[Task, str] | None:

@@ -45,18 +45,30 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_at_ns, task.id))
     tasks = [task for task in tasks if task.trial_node_id is None]
     desired = [task for task in tasks if task.is_wanted and task.node_id is not None]
+    tasks = [task for task in tasks if _may_own_data(service, task)]
     # After a scale-down, wait until the remaining slot has been determined.
     has_one_slot = len({task.slot for task in desired}) == 1
     unrecorded = [
         task
         for task in desired
         if _is_unrecorded(service, task) and (task.retains_volumes or has_one_slot)
+        if _may_own_data(service, task)
     ]
     for task in unrecorded:
         if _adopt_from_predecessor(tx, task, tasks, new_id):
             record_volumes(tx, task, new_id)
     if _has_bind_mounts(service):
         _record_bind_mounts(tx, desired, new_id)
+
+
+def _may_own_data(service: Service, task: Task) -> bool:
+    """Return False for the revision of a canary release that yields to single-writer storage."""
+    status, canary = service.update, service.canary
+    if status is not None and task.revision in status.retired_revisions:
+        return False
+    if canary is None or not canary.phase.keeps_stable or service.spec.update.order is not None:
+        return True
+    return service.is_canary_task(task) != canary.phase.is_undecided
 
 
 def _adopt_from_predecessor(

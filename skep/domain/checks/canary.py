@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from skep.domain.base import replace
 from skep.domain.members import is_numbered
 from skep.domain.options.types import word
-from skep.domain.rows.objects import Task
 from skep.domain.spec.canary import NO_CANARY
 from skep.domain.spec.routing import is_on_ingress, routing_of
 from skep.domain.spec.service import PortMode, ServiceMode, ServiceSpec, UpdateOrder
@@ -24,7 +23,7 @@ def check_canary(spec: ServiceSpec, field: str) -> None:
     if policy == NO_CANARY:
         return
     if policy.is_enabled:
-        _reject(spec, field, _find_overlap_obstacles(spec, ()))
+        _reject(spec, field, _find_overlap_obstacles(spec))
         if policy.share is not None and (policy.is_blue_green or policy.is_automatic):
             raise invalid_field(
                 f"{field}.canary.share",
@@ -45,12 +44,16 @@ def check_canary(spec: ServiceSpec, field: str) -> None:
 
 
 def check_can_run_alongside(
-    spec: ServiceSpec, stable: ServiceSpec, tasks: Iterable[Task], field: str
+    spec: ServiceSpec, stable: ServiceSpec, field: str, *, has_image_volume: bool
 ) -> None:
-    """Raise Rejected if the `stable` revision's `tasks` cannot keep serving next to `spec`."""
+    """Raise Rejected if the `stable` revision cannot keep serving next to `spec`.
+
+    `has_image_volume` means that the service retains a volume that its image declares.
+    """
     # An explicit order in the latest spec also applies to older tasks.
     old = replace(stable, update=spec.update)
-    _reject(spec, field, _find_overlap_obstacles(old, tasks), "the running revision")
+    obstacles = _find_overlap_obstacles(old, has_image_volume=has_image_volume)
+    _reject(spec, field, obstacles, "the running revision")
     _reject(spec, field, _find_port_obstacles(spec, stable), "this release")
 
 
@@ -65,14 +68,14 @@ def _reject(
         )
 
 
-def _find_overlap_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[str]:
+def _find_overlap_obstacles(spec: ServiceSpec, *, has_image_volume: bool = False) -> Iterator[str]:
     if spec.mode is not ServiceMode.REPLICATED:
         yield "is a job" if spec.mode.is_job else "is global"
     if spec.has_members or is_numbered(spec):
         yield "has 'x-members'" if spec.has_members else "has numbered slots"
     if spec.update.order is UpdateOrder.STOP_FIRST:
         yield "has 'order: stop-first'"
-    if forbids_overlap(spec, tasks):
+    if forbids_overlap(spec) or (has_image_volume and spec.update.order is None):
         name = next((storage.name for storage in writable_storage_of(spec)), "")
         anonymous = "an anonymous volume, which 'x-scratch-volumes: true' would discard"
         yield f"has single-writer storage ({name or anonymous})"

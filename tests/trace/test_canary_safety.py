@@ -1,0 +1,87 @@
+"""Traces of canary releases that meet storage, unfinished updates, old nodes and restores."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.states import DesiredState
+from skep.domain.spec.service import DOCKER, ServiceSpec, UpdateOrder, UpdatePolicy
+from skep.errors import Rejected
+from tests.trace.support.stage import Stage
+from tests.trace.test_canary import (
+    BLUE_GREEN,
+    cluster,
+    healthy,
+    promote,
+    releasing,
+    running,
+    status,
+    wait,
+    web,
+)
+
+
+def container(release: int, replicas: int = 1, **changes: object) -> ServiceSpec:
+    return web(release, BLUE_GREEN, replicas=replicas, engine=DOCKER, image="db", **changes)
+
+
+def report_volume(stage: Stage, task: Task, digit: int) -> None:
+    reported = replace(task.status, volumes=(("/data", str(digit) * 64),))
+    stage.store.commit(lambda tx: tx.update(replace(task, status=reported)))
+
+
+def with_image_volume() -> Stage:
+    stage = cluster()
+    stage.create(container(1))
+    stage.run()
+    report_volume(stage, stage.task("web.1"), 1)
+    stage.run()
+    return stage
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_image_volume_rejects_the_release_even_without_a_task(replicas: int) -> None:
+    stage = with_image_volume()
+    stage.update(container(1, replicas))
+    wait(stage)
+    with pytest.raises(Rejected, match="single-writer storage"):
+        stage.update(container(2))
+    stage.update(container(2, update=UpdatePolicy(order=UpdateOrder.START_FIRST)))
+    wait(stage)
+    assert running(stage) == [1, 2]
+
+
+def test_restart_with_an_image_volume_stops_first() -> None:
+    stage = with_image_volume()
+    stage.update(container(1, force_update=1))
+    while stage.settle() or stage.work():
+        assert sum(task.desired_state is DesiredState.RUNNING for task in stage.tasks()) <= 1
+    assert running(stage) == [2]
+
+
+def test_volume_that_only_the_new_image_declares_aborts_the_release() -> None:
+    stage = cluster()
+    stage.create(container(1))
+    stage.run()
+    stable = healthy(stage, 1)
+    stage.update(container(2))
+    stage.settle()
+    report_volume(stage, stage.task("web.1"), 2)
+    wait(stage)
+    assert "/data of a single replica is single-writer storage" in status(stage).reason
+    assert (healthy(stage, 1), stage.store.tables.count(Volume)) == (stable, 0)
+
+
+@pytest.mark.parametrize("live", [1, 2])
+def test_scaling_to_one_replica_retains_the_volume_of_the_live_revision(live: int) -> None:
+    stage = releasing(BLUE_GREEN, replicas=2, engine=DOCKER, image="db")
+    for task in stage.tasks():
+        report_volume(stage, task, task.revision)
+    if live == 2:
+        promote(stage)
+    stage.update(container(2))
+    wait(stage)
+    assert running(stage) == [live]
+    assert [row.name for row in stage.store.tables.all(Volume)] == [str(live) * 64]
