@@ -7,12 +7,16 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import DesiredState
+from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
 from skep.domain.spec.service import DOCKER, ServiceSpec, UpdateOrder, UpdatePolicy
-from skep.errors import Rejected
+from skep.errors import CallError, Rejected
 from tests.trace.support.stage import Stage
 from tests.trace.test_canary import (
     BLUE_GREEN,
+    abort,
+    both_strategies,
     cluster,
+    exposed,
     healthy,
     promote,
     releasing,
@@ -85,3 +89,29 @@ def test_scaling_to_one_replica_retains_the_volume_of_the_live_revision(live: in
     wait(stage)
     assert running(stage) == [live]
     assert [row.name for row in stage.store.tables.all(Volume)] == [str(live) * 64]
+
+
+@both_strategies
+@pytest.mark.parametrize("release", [2, 3])
+def test_release_cannot_interrupt_a_rollback(policy: CanaryPolicy, release: int) -> None:
+    stage = releasing(policy)
+    promote(stage)
+    wait(stage)
+    stage.roll_back("web")
+    with pytest.raises(CallError, match="its rollback has not finished"):
+        stage.update(web(release, policy))
+    stage.run()
+    stage.update(web(release, policy))
+    assert exposed(stage) == [1, 1, 1, 1]
+
+
+def test_release_cannot_interrupt_a_rolling_update_but_can_follow_an_abort() -> None:
+    stage = releasing(NO_CANARY)
+    with pytest.raises(CallError, match="skep service wait web"):
+        stage.update(web(3))
+    wait(stage)
+    stage.update(web(3))
+    stage.run()
+    abort(stage)
+    stage.update(web(4))
+    assert exposed(stage) == [2, 2, 2, 2]

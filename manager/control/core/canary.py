@@ -6,6 +6,7 @@ from skep.domain.checks.canary import check_can_run_alongside
 from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.updates import UpdateState
 from skep.domain.storage import may_retain_anonymous_volumes, named_targets
 from skep.manager.orchestrator.core.canary import find_healthy_at_ns, split_tracks
 from skep.manager.orchestrator.core.snapshot import read_snapshot
@@ -24,6 +25,7 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
 
     Raises:
         Rejected: The two revisions cannot run at the same time.
+        CallError: The service or the cluster is not ready for a release.
     """
     status = new.canary
     if status is None or not status.phase.keeps_stable:
@@ -39,6 +41,30 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
         for spec in (stable, new.spec)
     )
     check_can_run_alongside(new.spec, stable, field, has_image_volume=has_image_volume)
+    if old.canary is None or not old.canary.phase.keeps_stable:
+        _check_stable_tasks(view, old, status, field)
+
+
+def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, field: str) -> None:
+    """Raise CallError if an unfinished update has tasks that are not of the stable revision.
+
+    The release would keep them as its baseline, or take away their traffic if it is their revision.
+    """
+    update, name = service.update, service.name
+    if update is None or not (update.state.is_active or update.state.is_paused):
+        return
+    expected = (status.stable_revision, *update.retired_revisions)
+    if all(t.revision in expected for t in view.tasks_of_service(service.id) if t.is_wanted):
+        return
+    remedy = "wait" if update.state.is_active else "rollback"
+    if update.state is UpdateState.ROLLBACK_PAUSED:
+        remedy = "update"
+    raise failed_precondition(
+        f"service {name!r} has no stable revision for a canary or blue-green release, because its "
+        f"{'rollback' if update.state.is_rollback else 'last update'} has not finished; first run "
+        f"'skep service {remedy} {name}', or use the 'rolling' strategy",
+        f"{field}.canary.strategy",
+    )
 
 
 def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:
