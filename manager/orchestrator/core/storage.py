@@ -15,6 +15,7 @@ from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.canary import FULL_SHARE
 from skep.domain.storage import (
     StorageKind,
     is_named_after_node,
@@ -66,9 +67,10 @@ def _may_own_data(service: Service, task: Task) -> bool:
     status, canary = service.update, service.canary
     if status is not None and task.revision in status.retired_revisions:
         return False
-    if canary is None or not canary.phase.keeps_stable or service.spec.update.order is not None:
+    if canary is None or service.spec.update.order is not None:
         return True
-    return service.is_canary_task(task) != canary.phase.is_undecided
+    is_new = task.revision == canary.revision
+    return not is_new if canary.phase.is_undecided else is_new or canary.share < FULL_SHARE
 
 
 def _adopt_from_predecessor(
