@@ -37,6 +37,7 @@ from skep.domain.rows.nodes import (
     RELEASE_ATTRIBUTE,
     TASK_DNS_ATTRIBUTE,
     TASK_STREAMS_ATTRIBUTE,
+    TRAFFIC_SPLIT_ATTRIBUTE,
     NodeDescription,
     NodeRole,
 )
@@ -453,6 +454,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (MEMBERS_ATTRIBUTE, "supported"),
             (TASK_DNS_ATTRIBUTE, "supported"),
             (TASK_STREAMS_ATTRIBUTE, "supported"),
+            (TRAFFIC_SPLIT_ATTRIBUTE, "supported"),
             *notes,
         ),
         plane=config.plane,

@@ -67,6 +67,9 @@ MEMBERS_ATTRIBUTE = "members"
 TASK_STREAMS_ATTRIBUTE = "task-streams"
 """Present if the node's agent supports one-off runs and port forwarding."""
 
+TRAFFIC_SPLIT_ATTRIBUTE = "traffic-split"
+"""Present if the node can make its ingress router divide requests between two revisions."""
+
 
 class OverlayPorts(NamedTuple):
     """The UDP ports for traffic between tasks, which must be the same on all nodes."""

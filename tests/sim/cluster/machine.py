@@ -23,6 +23,7 @@ from skep.domain.rows.nodes import (
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
     TASK_STREAMS_ATTRIBUTE,
+    TRAFFIC_SPLIT_ATTRIBUTE,
     NodeDescription,
     RemovedVolume,
 )
@@ -191,6 +192,7 @@ class Worker:
                     (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
                     (PROJECT_ATTRIBUTE, "supported"),
                     (TASK_STREAMS_ATTRIBUTE, "supported"),
+                    (TRAFFIC_SPLIT_ATTRIBUTE, "supported"),
                     (MEMBERS_ATTRIBUTE, "supported"),
                     *boot,
                     *(((MTU_ATTRIBUTE, "1500"),) if self.overlay else ()),

@@ -19,6 +19,7 @@ from skep.domain.rows.nodes import (
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
     TASK_STREAMS_ATTRIBUTE,
+    TRAFFIC_SPLIT_ATTRIBUTE,
     NodeDescription,
     NodeRole,
 )
@@ -165,6 +166,7 @@ class Agent:
                 (ENCRYPTION_ATTRIBUTE, "wireguard"),
                 (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
                 (TASK_STREAMS_ATTRIBUTE, "1"),
+                (TRAFFIC_SPLIT_ATTRIBUTE, "1"),
                 (MEMBERS_ATTRIBUTE, "1"),
             ),
         )
