@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import replace
+from skep.domain.base import ClusterId, replace
 from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, TRAFFIC_SPLIT_ATTRIBUTE
-from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState
-from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
+from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, UpdateStrategy
 from skep.domain.spec.service import DOCKER, ServiceSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
+from skep.manager.store.core.command import Database
+from skep.manager.store.core.restore import build_restored_database
+from skep.manager.store.core.transaction import Transaction
 from tests.sim.cluster.routers import ROUTER
 from tests.trace.support.stage import Stage
 from tests.trace.test_canary import (
@@ -129,3 +132,23 @@ def test_router_on_an_old_node_rejects_a_release_with_routes() -> None:
             stage.update(web(2))
         stage.register(name, attributes=((SUBNETS_ATTRIBUTE, "8"), (TRAFFIC_SPLIT_ATTRIBUTE, "1")))
     assert stage.update(web(2)).canary is not None
+
+
+@pytest.mark.parametrize("strategy", [UpdateStrategy.CANARY, UpdateStrategy.BLUE_GREEN])
+def test_restored_cluster_leaves_an_automatic_release_to_a_user(strategy: UpdateStrategy) -> None:
+    stage = releasing(CanaryPolicy(strategy=strategy, promote=CanaryPromotion.AUTO))
+    before, backup = running(stage), Database()
+    backup.tables.put(stage.service())
+    [service] = build_restored_database(backup, ClusterId("new"), 0, 0).tables.all(Service)
+
+    def restore(tx: Transaction) -> None:
+        tx.update(service)
+        for task in stage.tasks():
+            tx.remove(Task, task.id)
+
+    stage.store.commit(restore)
+    wait(stage, 3600)
+    assert (running(stage), stage.service().is_awaiting_promotion) == (before, True)
+    promote(stage)
+    wait(stage)
+    assert running(stage) == [2, 2, 2, 2]

@@ -150,7 +150,7 @@ def _next_status(
         if is_checked or _is_due(now_ns, healthy_at_ns + monitor_ns, plan):
             return replace(canary, phase=CanaryPhase.RUNNING, share=share, since_ns=now_ns)
         return canary
-    is_automatic = policy.is_blue_green and policy.is_automatic
+    is_automatic = policy.is_blue_green and policy.is_automatic and not canary.is_held
     if is_automatic and _is_due(now_ns, healthy_at_ns + monitor_ns, plan):
         verdict = f"all tasks were healthy for {monitor_ns / SECOND_NS:g} s; only health was judged"
         return as_promoted(snapshot.service, verdict, now_ns)

@@ -89,7 +89,19 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
             return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():
             memory_bytes = row.spec.task.reservations.memory_bytes or 0
-            return replace(row, holds=(), restored_memory_bytes=memory_bytes)
+            return replace(_pause_canary(row), holds=(), restored_memory_bytes=memory_bytes)
         case Volume():
             return replace(row, locations=(), former_locations=())
     return row
+
+
+def _pause_canary(service: Service) -> Service:
+    """Leave an automatic release to a user.
+
+    It may have failed after the backup, and would pass in a cluster that has no clients yet.
+    """
+    update, canary = service.update, service.canary
+    if not (update and canary and canary.phase.is_undecided and service.spec.canary.is_automatic):
+        return service
+    canary = replace(canary, is_held=True, verdict="the cluster was restored during the release")
+    return replace(service, update=replace(update, canary=canary))
