@@ -26,6 +26,7 @@ from tests.trace.test_canary import (
     promote,
     releasing,
     running,
+    shop,
     status,
     wait,
     web,
@@ -152,3 +153,31 @@ def test_restored_cluster_leaves_an_automatic_release_to_a_user(strategy: Update
     promote(stage)
     wait(stage)
     assert running(stage) == [2, 2, 2, 2]
+
+
+@pytest.mark.parametrize("outcome", [1, 2])
+def test_deploy_waits_for_a_canary_that_a_service_update_started(outcome: int) -> None:
+    stage = cluster()
+    stage.deploy(shop(1))
+    wait(stage)
+    stage.update(web(2))
+    stage.deploy(shop(2))
+    wait(stage)
+    assert stage.service("front").task_revision == 1
+    if outcome == 2:
+        promote(stage)
+    else:
+        abort(stage)
+    wait(stage)
+    assert {stage.service(name).task_revision for name in ("api", "web", "front")} == {outcome}
+    assert stage.stack().complete_revision == outcome
+
+
+def test_repeated_deploy_prunes_nothing_before_the_promotion() -> None:
+    stage = cluster()
+    stage.deploy(shop(1))
+    for _ in range(2):
+        wait(stage)
+        stage.deploy(replace(shop(2), services=(web(2),), dependencies=()), prune=True)
+    wait(stage)
+    assert not stage.service("api").is_removing

@@ -279,9 +279,19 @@ class _ServiceWriter:
                 changed = retry
         if changed is service:
             self.unchanged.append(spec.name)
+            if self._adopts_canary(service):
+                self.before[spec.name] = revision_to_restore(service)
         else:
             self.before[spec.name] = revision_to_restore(service)
             self.updated.append(spec.name)
+
+    def _adopts_canary(self, service: Service) -> bool:
+        """Return whether the deploy must wait for a release that began outside of the stack."""
+        if service.canary is None or not service.canary.phase.is_undecided:
+            return False
+        update = self._stack.update
+        changes = update.services if update is not None and update.state.is_on_trial else ()
+        return all(change.name != service.name for change in changes)
 
 
 def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:

@@ -216,7 +216,7 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         update = replace(update, services=tuple(changes.values()))
         checker = DependencyChecker(tx, stack, update, tx.now_ns)
     # The stable revision of a canary may need the pruned services until the promotion.
-    has_canary = any(isinstance(row, Service) and row.canary for _, row in tx.rows())
+    has_canary = any((row := tx.named(Service, name)) and row.canary for name in changes)
     if update is stack.update and not has_canary:
         return stack
     # Pruned services keep their ports until the services that take them over can start.
