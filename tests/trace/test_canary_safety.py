@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import ClusterId, replace
+from skep.domain.base import ClusterId, pairs, replace
 from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, TRAFFIC_SPLIT_ATTRIBUTE
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState
@@ -181,3 +181,11 @@ def test_repeated_deploy_prunes_nothing_before_the_promotion() -> None:
         stage.deploy(replace(shop(2), services=(web(2),), dependencies=()), prune=True)
     wait(stage)
     assert not stage.service("api").is_removing
+
+
+def test_scheme_change_that_would_cut_off_the_stable_tasks_is_rejected() -> None:
+    labels = {"traefik.http.routers.a.rule": "Host(`a.org`)"}
+    stage = releasing(routes=(), labels=pairs(labels))
+    labels["traefik.http.services.a.loadbalancer.server.scheme"] = "h2c"
+    with pytest.raises(Rejected, match="changes the scheme of target port 80"):
+        stage.update(web(3, routes=(), labels=pairs(labels)))

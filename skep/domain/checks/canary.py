@@ -94,6 +94,19 @@ def _find_port_obstacles(spec: ServiceSpec, stable: ServiceSpec) -> Iterator[str
     for old, new in zip(_list_target_ports(stable), _list_target_ports(spec), strict=True):
         if old - new and new - old:
             yield f"changes the target port from {min(old - new)} to {min(new - old)}"
+    before = _list_schemes_by_port(stable)
+    for port, schemes in _list_schemes_by_port(spec).items():
+        if port in before and schemes.isdisjoint(before[port]):
+            yield f"changes the scheme of target port {port}"
+
+
+def _list_schemes_by_port(spec: ServiceSpec) -> dict[str, set[str]]:
+    labels, schemes = dict(routing_of(spec).labels), dict[str, set[str]]()
+    for label, port in labels.items():
+        if label.endswith(".loadbalancer.server.port"):
+            scheme = labels.get(f"{label.removesuffix('port')}scheme", "http")
+            schemes.setdefault(port, set()).add(scheme)
+    return schemes
 
 
 def _list_target_ports(spec: ServiceSpec) -> tuple[set[int], ...]:
