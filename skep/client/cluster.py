@@ -412,11 +412,12 @@ class Cluster:
             pause_for_budget: Restart the timeout while a disruption budget blocks progress.
 
         Returns:
-            The services. Each has converged, or has a release that `is_awaiting_promotion`.
+            The services. Each has converged, or has a manual release that `is_awaiting_promotion`.
 
         Raises:
             RolledBack: The awaited revision was rolled back.
-            UpdatePaused: The update or its rollback failed and is paused.
+            UpdatePaused: The update or its rollback failed and is paused, or an automatic canary
+                has paused.
             TasksFailed: Tasks failed and are no longer restarted.
             Superseded: A newer spec replaced the awaited revision, or the service is being removed.
             NotConverged: The services did not converge within `timeout_s`.

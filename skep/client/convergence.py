@@ -70,7 +70,8 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
     if view.phase is Phase.REMOVING:
         return Outcome(Superseded, f"{service.name}: service is being removed")
     if view.is_awaiting_promotion:
-        return Outcome(None)
+        message = describe_paused_canary(service)
+        return Outcome(UpdatePaused if message else None, message)
     if view.is_converged:
         # Slots that failed earlier must stay up for the entire monitor period.
         has_failed = update is not None and update.revision == revision and update.failed_slots
@@ -83,6 +84,14 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
         if view.phase is Phase.GAVE_UP
         else None
     )
+
+
+def describe_paused_canary(service: Service) -> str:
+    """Return why an automatic release needs a user, or "" if it does not."""
+    canary = service.canary
+    if canary is None or not (canary.is_held and service.spec.canary.is_automatic):
+        return ""
+    return f"{service.name}: release paused with {canary.share}% of the traffic: {canary.verdict}"
 
 
 def is_rollback_of(update: UpdateStatus | None, revision: int) -> bool:

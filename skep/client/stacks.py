@@ -781,7 +781,7 @@ class Stacks(StackLifecycle):
     ) -> StackView:
         """Wait until a stack's latest deploy succeeds or fails.
 
-        The wait also ends if the deploy needs a user; see `StackView.awaiting_promotion`.
+        The wait also ends if a manual release is ready; see `StackView.awaiting_promotion`.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.

@@ -6,6 +6,7 @@ from skep.client.convergence import (
     HOLD_S,
     MIN_TIMEOUT_S,
     counts_text,
+    describe_paused_canary,
     has_crashed,
     outcome_of,
     rollback_message,
@@ -70,6 +71,9 @@ class StackWaiter:
                 view.services,
             )
         if view.awaiting_promotion:
+            for awaiting in view.select(view.awaiting_promotion):
+                if message := describe_paused_canary(awaiting.service):
+                    raise UpdatePaused(message, view.services, (awaiting,))
             return True
         if view.verdict is StackVerdict.SUCCEEDED:
             return held_s >= self._required_stable_s(view)

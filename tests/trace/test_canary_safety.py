@@ -170,7 +170,7 @@ def test_deploy_waits_for_a_canary_that_a_service_update_started(outcome: int) -
         abort(stage)
     wait(stage)
     assert {stage.service(name).task_revision for name in ("api", "web", "front")} == {outcome}
-    assert stage.stack().complete_revision == outcome
+    assert stage.stack().spec.services == shop(outcome).services
 
 
 def test_repeated_deploy_prunes_nothing_before_the_promotion() -> None:

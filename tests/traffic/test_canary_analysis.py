@@ -14,6 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from skep.cli.errors import Exit
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import STEP_S, HistoryOf
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
@@ -229,6 +230,10 @@ def test_a_router_without_service_metrics_pauses_the_release(site: Site) -> None
     shop.deploy("2", "failing", "--detach")
     status = shop.wait_for_verdict()
     assert status.is_held
+    for command in (("stack", "wait", "outdated"), ("service", "wait", "outdated_web")):
+        result = site.cluster.run(*command, within_s=WAIT_S)
+        assert result.returncode == Exit.PAUSED, result.stderr
+        assert "skep service promote outdated_web" in result.stderr
     assert "skep ingress enable" in status.verdict
     site.cluster.skep(*enable, within_s=WAIT_S)
     with steady_load(shop.get, PER_S):

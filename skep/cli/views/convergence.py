@@ -315,6 +315,9 @@ def _next_steps(
         if update.state is UpdateState.ROLLBACK_PAUSED:
             steps.insert(0, (f"skep service update {name}", "resume the rollback"))
         return [*steps, *logs, why]
+    if isinstance(error, UpdatePaused) and service.is_awaiting_promotion:
+        promote = (f"skep service promote {name}", "release the new revision")
+        return [promote, (f"skep service abort {name}", "roll it back"), *logs, why]
     if isinstance(error, UpdatePaused) and update is not None:
         resume = (f"skep service update {name}", "resume the update")
         roll_back = (f"skep service rollback {name}", "roll back to the previous revision")
