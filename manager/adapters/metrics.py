@@ -106,7 +106,7 @@ class ManagerCollector(Collector):
         yield from service_task_metrics(services, all_tasks)
         yield _last_runs(services)
         yield autoscaling_metric(services)
-        yield from _canaries(services)
+        yield from canary_metrics(services)
         yield _sleeping(services)
         yield from certificate_metrics(tables)
         yield from backup_metrics(tables, time.time_ns())
@@ -151,7 +151,12 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
     running: set[tuple[str, int]] = set()
     unready: Counter[str] = Counter()
     retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
+    services = tuple(services)
+    # A canary without traffic must not hide an outage of the stable revision.
+    idle = {row.id: row for row in services if row.canary and not row.canary.share}
     for task in sorted(retained, key=lambda task: task.created_at_ns):
+        if task.service_id in idle and idle[task.service_id].is_canary_task(task):
+            continue
         slot = (task.service_id, task.slot)
         latest[slot] = task
         # During a handover, a slot has two tasks but counts once.
@@ -208,7 +213,7 @@ def autoscaling_metric(services: Iterable[Service]) -> Metric:
     return gauge
 
 
-def _canaries(services: Iterable[Service]) -> Iterable[GaugeMetricFamily]:
+def canary_metrics(services: Iterable[Service]) -> Iterable[GaugeMetricFamily]:
     """Return the gauges of the canary and blue-green releases that are still undecided."""
     share = GaugeMetricFamily(
         "skep_service_canary_share_ratio",

@@ -7,10 +7,11 @@ import pytest
 from skep.domain.base import ClusterId, pairs, replace
 from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, TRAFFIC_SPLIT_ATTRIBUTE
 from skep.domain.rows.objects import Service, Task, Volume
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, UpdateStrategy
 from skep.domain.spec.service import DOCKER, ServiceSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
+from skep.manager.adapters.metrics import canary_metrics, service_task_metrics
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.restore import build_restored_database
 from skep.manager.store.core.transaction import Transaction
@@ -189,3 +190,12 @@ def test_scheme_change_that_would_cut_off_the_stable_tasks_is_rejected() -> None
     labels["traefik.http.services.a.loadbalancer.server.scheme"] = "h2c"
     with pytest.raises(Rejected, match="changes the scheme of target port 80"):
         stage.update(web(3, routes=(), labels=pairs(labels)))
+
+
+def test_gauges_report_the_release_and_do_not_count_tasks_without_traffic() -> None:
+    gauges = canary_metrics([releasing().service()])
+    assert [gauge.samples[0].value for gauge in gauges] == [0.25, 1]
+    stage = releasing(BLUE_GREEN, replicas=1)
+    stage.report(healthy(stage, 1)[0], TaskState.FAILED)
+    desired, available, _ = service_task_metrics([stage.service()], stage.tasks())
+    assert (desired.samples[0].value, available.samples[0].value) == (1, 0)
