@@ -79,10 +79,11 @@ class Site:
 
 @contextlib.contextmanager
 def routed_cluster(plane: str, directory: Path, managers: int = 1) -> Iterator[Site]:
-    """Run a cluster with two workers on the data plane "relay" or "kernel"."""
+    """Run a cluster with two workers on a data plane of `netcluster.PLANES`."""
     if reason := unavailable_reason(plane):
         pytest.skip(reason)
     with net_cluster(plane, directory, "--managers", str(managers), "--workers", "2") as net:
         ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-        net.cluster.skep("ingress", "enable", "--program", find_traefik(), *ports, within_s=WAIT_S)
+        program = ("--engine", "process", "--program", find_traefik())
+        net.cluster.skep("ingress", "enable", *program, *ports, within_s=WAIT_S)
         yield Site(net, directory)
