@@ -36,6 +36,7 @@ LEFT_OUT = {
     ("moving-volumes.md", "*"): MOVES,
     ("cli.md", "skep volume move *"): MOVES,
     ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
+    ("canary.md", "*"): "requires routers: tests/traffic/test_canary.py runs these commands",
     ("scale-to-zero.md", "*"): "tests/traffic/test_sleep.py deploys a stack that sleeps sooner",
     ("storage.md", "gluster *"): GLUSTER,
     ("restore.md", "skep backup *"): "requires backups: tests/backups/test_restore.py covers it",

@@ -40,6 +40,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.placement.preferences": 8,
     "task.placement.platforms": 32,
     "backup.volumes": _VALIDATED,
+    "autoscale.queue.command": _NOT_READ,
     "canary.steps": _VALIDATED,
     "labels": _VALIDATED,
     "task.networks": _VALIDATED,

@@ -86,8 +86,8 @@ def test_documented_session_runs(capsys: pytest.CaptureFixture[str]) -> None:
     output = "".join(outputs)
     assert re.search(r"^guide\.1 running 127\.\S+ \d+$", output, re.MULTILINE)
     assert "has been modified" in output
-    assert re.search("^guide: .*; rolled back from revision 4 to revision 3", output, re.MULTILINE)
-    assert "3 two" in output
+    assert re.search("^guide: .*; rolled back from revision 3 to revision 2", output, re.MULTILINE)
+    assert "2 two" in output
     assert re.search(r"^\d+ guide\.4 is running$", output, re.MULTILINE)
     assert "this is one" in output
     assert "spec.task.run" in output

@@ -41,6 +41,7 @@ SCALARS = {
     "deploy.mode": "replicated",
     "deploy.replicas": "1",
     "deploy.endpoint_mode": "vip",
+    "deploy.update_config.x-strategy": "canary",
     "deploy.resources.limits.cpus": "1",
     "deploy.resources.limits.memory": "1g",
     "deploy.resources.limits.pids": "1",
@@ -84,6 +85,7 @@ MAPS = (
     "deploy.restart_policy",
     "deploy.placement",
     "deploy.update_config",
+    "deploy.update_config.x-canary",
     "deploy.rollback_config",
 )
 # Keys that accept two types, each with a value of a third type.

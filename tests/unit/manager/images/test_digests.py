@@ -179,7 +179,7 @@ def test_update_resolves_only_changed_image_or_on_request() -> None:
         scaled = await setup.update(replace(first.spec, replicas=3))
         assert (digest(scaled), scaled.task_revision, setup.images()) == ("sha256:a", 1, [])
         again = await setup.update(scaled.spec, resolve_image=ALWAYS)
-        assert (digest(again), again.task_revision, setup.images()) == ("sha256:b", 3, ["web:1"])
+        assert (digest(again), again.task_revision, setup.images()) == ("sha256:b", 2, ["web:1"])
         # The digest in this spec belongs to the old image.
         run = replace(again.spec.task.run, image="web:2")
         changed = replace(again.spec, task=replace(again.spec.task, run=run))
