@@ -7,7 +7,7 @@ from typing import Any
 from skep.domain.base import Pairs
 from skep.domain.checks.service import LABEL_KEY
 from skep.domain.options import values
-from skep.domain.options.canary import parse_steps
+from skep.domain.options.canary import parse_share, parse_steps
 from skep.domain.options.service import SERVICE
 from skep.domain.options.servicetypes import CONSTRAINTS, PREFERENCE
 from skep.domain.options.types import COUNT_LIMIT
@@ -238,6 +238,8 @@ def warn_if_healthcheck_needed(fields: Fields) -> None:
 _READERS: Readers = {
     "labels": _labels,
     "canary.steps": _steps,
+    # An empty variable must not turn a manual canary into one that promotes itself.
+    "canary.share": lambda cursor: cursor.parse_with(parse_share),
     "canary.judges_latency": Cursor.boolean,
     "rollback.failure_action": _rollback_action,
     "task.restart.condition": _condition,

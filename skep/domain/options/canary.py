@@ -31,7 +31,8 @@ def _share_problem(share: int) -> str:
     return f"{share}% is not a multiple of {BUCKET_SHARE}% between 0% and 100%"
 
 
-def _parse_share(text: str) -> int:
+def parse_share(text: str) -> int:
+    """Parse a percentage such as "10%". Raise BadValue if it is malformed."""
     try:
         return values.integer(text.strip().removesuffix("%").strip(), 0, FULL_SHARE)
     except values.BadValue:
@@ -51,7 +52,7 @@ def parse_steps(text: str) -> tuple[CanaryStep, ...]:
                 "'10% for 30s'"
             )
         duration_ns = values.duration_ns(length.strip())
-        steps.append(CanaryStep(share=_parse_share(share), duration_ns=duration_ns))
+        steps.append(CanaryStep(share=parse_share(share), duration_ns=duration_ns))
     return tuple(steps)
 
 
@@ -74,7 +75,7 @@ def _steps_problem(steps: tuple[CanaryStep, ...]) -> str:
 
 _SHARE = Type(
     metavar="PERCENT",
-    parse=lambda text: _parse_share(text) if text else None,
+    parse=lambda text: parse_share(text) if text else None,
     write=lambda share: f"{share}%",
     problem=_share_problem,
 )

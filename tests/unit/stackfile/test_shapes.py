@@ -42,6 +42,12 @@ SCALARS = {
     "deploy.replicas": "1",
     "deploy.endpoint_mode": "vip",
     "deploy.update_config.x-strategy": "canary",
+    "deploy.update_config.x-canary.promote": "auto",
+    "deploy.update_config.x-canary.share": "10%",
+    "deploy.update_config.x-canary.warmup": "1s",
+    "deploy.update_config.x-canary.min_requests": "1",
+    "deploy.update_config.x-canary.timeout": "10m",
+    "deploy.update_config.x-canary.on_low_traffic": "pause",
     "deploy.resources.limits.cpus": "1",
     "deploy.resources.limits.memory": "1g",
     "deploy.resources.limits.pids": "1",
@@ -132,6 +138,7 @@ def test_every_key_is_covered() -> None:
     # tests.
     covered |= {"env_file", "depends_on", "x-max-concurrent", "x-time-limit", "x-http", "x-backup"}
     covered |= {"x-disruption-budget", "x-autoscale"}
+    covered |= {"steps", "test_host", "keep_old", "latency"}
     covered |= {"pre_start", "post_start", "pre_stop"}
     covered |= {"x-members", "x-ready", "x-tcp"}
     covered |= {"container_name", "links", "external_links"}
