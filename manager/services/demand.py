@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.restores import Restore, RestorePhase
 from skep.domain.rows.stacks import Stack
 from skep.manager.store.core.tables import View
 
@@ -18,6 +19,11 @@ def find_demand(view: View, service: Service) -> str:
         return "a rollback" if service.update.state.is_rollback else "a release"
     if is_needed_for_backup(view, service):
         return "a backup"
+    if any(
+        row.phase is RestorePhase.STARTING and service.name in row.unconfirmed
+        for row in view.all(Restore)
+    ):
+        return "a restore"
     dependent = _find_starting_dependent(view, service)
     return f"{dependent}, which depends on it" if dependent else ""
 

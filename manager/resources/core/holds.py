@@ -20,6 +20,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.resources.core.find import find
+from skep.manager.resources.core.volumes import volume_views
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.volumes import belongs_to_slot
@@ -64,7 +65,8 @@ def hold_blocker(  # noqa: PLR0913 - the options of hold_volume
         if task.node_id is not None and not _is_restartable(view, task) and _may_run(view, task):
             return f"{task.name} is using volume {volume.name}; wait for that run to finish"
     stopped: list[Task] = []
-    for service_id, slots in _select_slots(view, users, with_dependents).items():
+    sleepers = find_sleepers(view, volume, node_id)
+    for service_id, slots in _select_slots(view, users, sleepers, with_dependents).items():
         service = find(view, Service, service_id)
         tasks = [
             task
@@ -116,7 +118,8 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
         if reason and not force:
             raise failed_precondition(reason)
         tx.update(replace(volume, lock=held))
-    selected = _select_slots(tx, find_users(tx, volume, node_id), with_dependents)
+    users, sleepers = find_users(tx, volume, node_id), find_sleepers(tx, volume, node_id)
+    selected = _select_slots(tx, users, sleepers, with_dependents)
     hold = ServiceHold(
         operation_id=operation_id,
         reason=locked_reason(volume),
@@ -239,8 +242,28 @@ def find_users(view: View, volume: Volume, node_id: NodeId | None = None) -> lis
     return [task for task in tasks if (node_id is None or is_on_node(task)) and is_user(task)]
 
 
-def _select_slots(view: View, users: Iterable[Task], with_dependents: bool) -> Slots:
-    numbers: dict[ServiceId, set[int]] = {}
+def find_sleepers(view: View, volume: Volume, node_id: NodeId | None = None) -> list[Service]:
+    """Return the services that will mount a volume, optionally on one node, once they have woken.
+
+    Previews of the volume's stack are omitted, because no operation waits for them.
+    """
+    local = {at.service_name for at in volume.locations if at.node_id == node_id}
+    services = (view.named(Service, name) for name in volume_views(view, [volume])[0].services)
+    return [
+        service
+        for service in filter(None, services)
+        if service.spec.can_sleep
+        and not (service.is_stopped or service.is_removing)
+        and (node_id is None or service.name in local)
+        and (service.is_sleeping or not any(view.tasks_of_service(service.id)))
+        and not is_in_preview(view, service.id, volume)
+    ]
+
+
+def _select_slots(
+    view: View, users: Iterable[Task], sleepers: Iterable[Service], with_dependents: bool
+) -> Slots:
+    numbers: dict[ServiceId, set[int]] = {service.id: set() for service in sleepers}
     for task in users:
         if _is_restartable(view, task):
             numbers.setdefault(task.service_id, set()).add(task.slot)

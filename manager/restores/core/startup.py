@@ -18,6 +18,8 @@ from skep.manager.store.core.tables import View
 MONITOR_NS = 5 * SECOND_NS
 # In addition to the time that the health check allows. It covers a database's crash recovery.
 START_LIMIT_NS = 600 * SECOND_NS
+# A service wakes after its dependencies have started.
+WAKE_LIMIT_NS = 120 * SECOND_NS
 # A task may fail once or twice while the services that it connects to are starting.
 FAILURES_LIMIT = 3
 
@@ -32,6 +34,12 @@ def list_user_names(view: View, restore: Restore) -> set[str]:
     volume = get_volume(view, restore.parts[0])
     tasks = holds.find_users(view, volume, get_held_node(volume, restore))
     return {task.service_name for task in tasks if task.is_wanted}.intersection(restore.services)
+
+
+def list_sleeper_names(view: View, restore: Restore) -> set[str]:
+    """Return the services that must be woken to try the restored data."""
+    volume = get_volume(view, restore.parts[0])
+    return {row.name for row in holds.find_sleepers(view, volume, get_held_node(volume, restore))}
 
 
 def list_failed_names(view: View, restore: Restore) -> set[str]:
@@ -55,7 +63,9 @@ def find_starting_service(view: View, restore: Restore, now_ns: int) -> str:
     volume = get_volume(view, restore.parts[0])
     node_id = get_held_node(volume, restore)
     users = [task for task in holds.find_users(view, volume, node_id) if task.is_wanted]
-    starting = ""
+    # If a quota keeps a service from waking, it remains unconfirmed, and the previous files stay.
+    waking = list_sleeper_names(view, restore).intersection(restore.unconfirmed)
+    starting = min(waking) if waking and now_ns - restore.phase_at_ns <= WAKE_LIMIT_NS else ""
     for name in volume_views(view, [volume])[0].services:
         service = view.named(Service, name)
         if service is None or service.spec.mode.is_job:

@@ -189,6 +189,7 @@ def _finish_staging(tx: Transaction, restore: Restore, new_id: NewId) -> None:
         if restore.target is RestoreTarget.EXISTING:
             restore = outcomes.hold_users(tx, restore)
             users = startup.list_user_names(tx, restore) | startup.list_failed_names(tx, restore)
+            users |= startup.list_sleeper_names(tx, restore)
             restore = replace(restore, unconfirmed=tuple(sorted(users)))
             check_holds(tx, restore)
         enter(tx, restore, RestorePhase.STOPPING)

@@ -1,0 +1,67 @@
+"""Restores and recoveries of a service that is sleeping."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.restores import RestorePhase
+from skep.domain.rows.states import TaskState
+from tests.support.inprocess import Exit
+from tests.support.inprocess.shell import Shell
+from tests.unit.cli.test_backup_restore import (
+    STACK,
+    Nodes,
+    fail,
+    is_running,
+    kill_database_node,
+    nodes,
+    succeed,
+    wait_for,
+)
+
+__all__ = ["nodes"]
+
+
+@pytest.fixture(autouse=True)
+def asleep(shell: Shell, nodes: Nodes) -> None:
+    stack = STACK.replace("command: serve", "command: wait\n    x-autoscale: {min: 0, max: 1}")
+    succeed(shell, f"deploy shop -c {shell.file(stack)}")
+    succeed(shell, "service scale shop_db=0")
+    shell.cluster.wait_until(lambda: not shell.cluster.tasks("shop_db"))
+
+
+def test_a_restore_wakes_the_service_and_restarts_dependents(shell: Shell, nodes: Nodes) -> None:
+    assert "restart shop_db, shop_web?" in fail(shell, "backup restore shop_data")
+    succeed(shell, "backup restore shop_data -y")
+    assert is_running(shell, "shop_db")
+    assert not nodes.keeps_previous
+    assert "woken by a restore" in succeed(shell, "service why shop_db")
+
+
+def test_data_with_which_the_service_cannot_start_is_reverted(shell: Shell, nodes: Nodes) -> None:
+    shell.cluster.agents.script("shop_db", Exit(1, after_s=1.0))
+    assert "failed with the restored data" in fail(shell, "backup restore shop_data -y")
+    assert nodes.actions == ["stage", "swap", "revert"]
+
+
+def test_a_stopped_service_is_not_woken(shell: Shell) -> None:
+    shell.cluster.put(shell.cluster.service("shop_db"), is_stopped=True)
+    succeed(shell, "backup restore shop_data -y")
+    assert not shell.cluster.tasks("shop_db")
+
+
+def test_an_update_during_a_restore_completes(shell: Shell) -> None:
+    shell.cluster.agents.holds_shutdown = True
+    succeed(shell, "backup restore shop_data -yd")
+    wait_for(shell, RestorePhase.STOPPING)
+    succeed(shell, "service update -d --env-add A=1 shop_db")
+    shell.cluster.agents.holds_shutdown = False
+    shell.cluster.report(shell.cluster.tasks("shop_web")[0], TaskState.SHUTDOWN)
+    wait_for(shell, RestorePhase.COMPLETED)
+    assert is_running(shell, "shop_db")
+
+
+def test_recovery_after_the_loss_of_its_node(shell: Shell) -> None:
+    kill_database_node(shell)
+    succeed(shell, "service recover shop_db --latest --allow-empty -y")
+    succeed(shell, "service scale shop_db=1")
