@@ -177,6 +177,8 @@ class Autoscaler(Reconciler):
         ready = {task.slot for task in view.tasks_of_service(service.id) if is_running(task)}
         decision = tracked.decider.decide(self.env.now(), service, samples, len(ready))
         desired = decision.replicas
+        if current and not desired and self._execs.usage.is_in_use(service.id):
+            return
         if desired > current:
             if self.env.now() < tracked.blocked_until:
                 return

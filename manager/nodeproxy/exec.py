@@ -25,7 +25,7 @@ from skep.domain.messages.execution import (
     TaskAction,
 )
 from skep.domain.messages.session import LeaderMessage
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.authorization.core.audit import RecordCall, discard
@@ -34,6 +34,7 @@ from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.identity.fairness import ConcurrencyLimiter
 from skep.manager.leader.client import LeaderClient, catch_up
+from skep.manager.nodeproxy.usage import SessionUsage
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.rpc.handshake import receive_handshake
@@ -94,6 +95,9 @@ class ExecProxy:
     _queue_limiter: ConcurrencyLimiter = field(
         default_factory=lambda: ConcurrencyLimiter("queue reads", QUEUE_READS_LIMIT)
     )
+
+    def __post_init__(self) -> None:
+        self.usage = SessionUsage(self.env.now)
 
     def streams(self) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
@@ -179,7 +183,7 @@ class ExecProxy:
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
             raise failed_precondition(wire_text.node_not_connected(name))
-        with self._limiter_for(message).acquire():
+        with self._limiter_for(message).acquire(), self.usage.track(self._service_for(message)):
             pending = self._streams[message.stream_id] = _PendingStream(node_id)
             sessions.send(node_id, LeaderMessage(exec=message))
             try:
@@ -187,6 +191,14 @@ class ExecProxy:
             finally:
                 del self._streams[message.stream_id]
                 pending.ended.set()
+
+    def _service_for(self, message: ExecStreamRequest) -> Service | None:
+        """Return the service that a request works in. Monitoring a task does not count."""
+        job, view = message.job, self.store.tables
+        if job is not None and job.action in READ_ONLY_ACTIONS:
+            return None
+        task = view.get(Task, message.task_id if job is None else job.task)
+        return None if task is None else view.get(Service, task.service_id)
 
     def _limiter_for(self, message: ExecStreamRequest) -> ConcurrencyLimiter:
         if message.queue is not None:

@@ -90,7 +90,7 @@ def _create_autoscaler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
 def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.sleep.actor import SleepController
 
-    return SleepController(execs.env, keys, execs.store, term, execs.leader)
+    return SleepController(execs, keys, term)
 
 
 def _create_mover(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -12,16 +12,14 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.manager.dispatcher.core.drain import REPORT_VALID_S
 from skep.manager.endpoints.core.sleep import is_diverted
-from skep.manager.leader.client import LeaderClient
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.reconciler.loop import Reconciler
 from skep.manager.services.demand import needs_dependencies
 from skep.manager.sleep.core import steps
 from skep.manager.sleep.core.reports import Reports, combine
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import Store
 from skep.runtime.actor import Mailbox
-from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
@@ -35,11 +33,10 @@ class SleepController(Reconciler):
     kinds = frozenset((BackupSeries, Service, Stack, Task))
     max_concurrent_keys = 16
 
-    def __init__(
-        self, env: Env, keys: Mailbox[Hashable], store: Store, term: int, leader: LeaderClient
-    ) -> None:
-        super().__init__(env, keys, store, term)
-        self._leader = leader
+    def __init__(self, execs: ExecProxy, keys: Mailbox[Hashable], term: int) -> None:
+        super().__init__(execs.env, keys, execs.store, term)
+        self._leader = execs.leader
+        self._usage = execs.usage
         self._by_manager: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = {}
         self._reports: Reports | None = None
         self._states: dict[Hashable, tuple[object, float]] = {}
@@ -79,7 +76,8 @@ class SleepController(Reconciler):
             # A row that this command has changed has no version yet, and causes another pass.
             if before is not None and tx.get(Service, service_id) is before:
                 reports = self._combine()
-                steps.advance(tx, before, reports, self._age_s(before, reports))
+                age_s, is_in_use = self._age_s(before, reports), self._usage.is_in_use(service_id)
+                steps.advance(tx, before, reports, age_s, is_in_use=is_in_use)
 
         await self.update_if_due(write)
         service = self.store.tables.get(Service, service_id)

@@ -116,6 +116,25 @@ def test_short_requests_and_silent_connections_keep_a_service_awake(site: Sleepe
     site.wait_asleep(*busy, *silent)
 
 
+def test_an_exec_session_keeps_a_service_awake(site: Sleepers, tmp_path: Path) -> None:
+    if site.net.is_kernel:
+        pytest.skip("it does not depend on the data plane")
+    used, unused, flag = site.spec("used"), site.spec("unused", idle_s=5), tmp_path / "flag"
+    site.start_asleep(used, unused)
+    site.post(used, "port")
+    script = f"touch {flag}; while test -e {flag}; do sleep 0.2; done"
+    with ThreadPoolExecutor() as pool:
+        session = pool.submit(site.net.cluster.skep, "exec", used.name, "--", "sh", "-c", script)
+        eventually(lambda: site.post(used, "port") and flag.exists(), WITHIN_S)
+        site.post(unused, "port")
+        site.wait_asleep(unused)
+        is_sleeping = site.row(used).is_sleeping
+        flag.unlink()
+    session.result()
+    assert not is_sleeping
+    site.wait_asleep(used)
+
+
 def test_clients_get_an_error_if_no_task_starts(site: Sleepers) -> None:
     broken = with_value(site.spec("broken", wake_s=3), "task.run.command", ("no-such-program",))
     deaf = site.spec("deaf", delay_s=3600.0, wake_s=5)

@@ -40,10 +40,13 @@ REPORT_GRACE_S = 10.0
 _Activity = Sequence[tuple[str, ServiceActivity]]
 
 
-def advance(tx: Transaction, service: Service, reports: Reports, age_s: float) -> None:
+def advance(
+    tx: Transaction, service: Service, reports: Reports, age_s: float, *, is_in_use: bool = False
+) -> None:
     """Write the next change of a service, if one is due.
 
-    `age_s` is how long this leader has seen the service with its current `state_key`.
+    `age_s` is how long this leader has seen the service with its current `state_key`. `is_in_use`
+    is whether it has had an exec session or a forwarded connection within its idle timeout.
     """
     policy = service.spec.autoscale
     if policy is None or not service.spec.can_sleep or service.is_stopped or service.is_removing:
@@ -70,7 +73,7 @@ def advance(tx: Transaction, service: Service, reports: Reports, age_s: float) -
     )
     is_overdue = status.step is not SleepStep.NONE and age_s > STEP_LIMIT_S
     idle_s = policy.idle_timeout_ns / SECOND_NS
-    if blocker or is_overdue or not is_idle(tasks, activity) or _is_busy(tx, service):
+    if blocker or is_overdue or is_in_use or not is_idle(tasks, activity) or _is_busy(tx, service):
         status = replace(status, step=SleepStep.NONE)
     elif status.step is SleepStep.NONE and age_s >= min(idle_s, RETRY_S):
         status = replace(status, step=SleepStep.DIVERTING, attempt=status.attempt + 1)
