@@ -99,7 +99,7 @@ class SleepController(Reconciler):
                 unchanged = set(known.get(item.node_id, ()))
                 for entry in item.activity:
                     if entry not in unchanged:
-                        self.mailbox.send(entry.service_id, urgent=entry.is_waiting)
+                        self.mailbox.send(entry.service_id, urgent=entry.needs_task)
 
     def _combine(self) -> Reports:
         """Return the summary. The leader's own report invalidates it at least once per second."""

@@ -213,7 +213,7 @@ class SleepMonitor:
             sleepers = self._sleepers.values()
             entries = filter(None, (self._describe(s) for s in sleepers if s.retire_at == math.inf))
             # Requests to wake come first, because an oversized report is truncated.
-            report = ActivityReport(services=tuple(sorted(entries, key=lambda e: not e.is_waiting)))
+            report = ActivityReport(services=tuple(sorted(entries, key=lambda e: not e.needs_task)))
             if report != reported:
                 self._on_report(reported := report)
             if not self._is_reapplying and any(map(self._is_outdated, sleepers)):

@@ -105,7 +105,7 @@ def is_confirmed(status: SleepStatus, activity: _Activity) -> bool:
 
 def is_idle(tasks: Sequence[Task], activity: _Activity) -> bool:
     """Return whether all tasks are ready and idle. A failing service stays awake, and visible."""
-    if any(entry.is_waiting or entry.is_active for _, entry in activity):
+    if any(entry.needs_task or entry.is_active for _, entry in activity):
         return False
     measured = [task for _, entry in activity for task in entry.tasks]
     is_ready = all(is_serving(task) and not task.steady_after_ns for task in tasks)
@@ -134,7 +134,7 @@ def _find_wake_reason(view: View, service: Service, reports: Reports) -> str:
     if not wakes_on_connection(service.spec):
         return ""
     for node, entry in reports.activity.get(service.id, ()):
-        if entry.is_waiting:
+        if entry.needs_task:
             return f"woken by a connection on node {node}"
     problem = _find_incapable_node(service, reports)
     return f"woken because {problem}" if problem else ""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Set
 
 from skep.domain.messages.endpoints import Endpoint
 from skep.netproxy.sleep.adapters.streams import Destination, Streams, bind
+from skep.netproxy.sleep.core.shares import is_within_share
 from skep.netproxy.sleep.gate import Gate
 
 
@@ -34,7 +35,12 @@ class PortListeners:
         listeners = self._listeners.setdefault(gate, {})
         for target in listeners.keys() - targets:
             self._streams.stop(listeners.pop(target))
-        for target in targets - listeners.keys():
+        if missing := targets - listeners.keys():
+            total = sum(map(len, self._listeners.values())) + len(missing)
+            # Each listener takes one of netproxy's descriptors, and an ephemeral port.
+            if not is_within_share(len(targets), total, self._streams.limit // 2):
+                raise OSError("the services that scale to zero have too many ports")
+        for target in missing:
             listeners[target] = self._open(Destination(gate, target, self._address_of))
         return {target: listener.getsockname()[1] for target, listener in listeners.items()}
 

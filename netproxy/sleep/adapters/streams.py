@@ -19,6 +19,7 @@ from skep.domain.base import NetworkId
 from skep.domain.messages.endpoints import Endpoint
 from skep.netproxy.linux.netns import run_inside
 from skep.netproxy.relay.adapters import sockets
+from skep.netproxy.sleep.core.shares import is_within_share
 from skep.netproxy.sleep.gate import Gate
 from skep.runtime.env import Env
 
@@ -64,7 +65,7 @@ class Streams:
 
     def __init__(self, env: Env, limit: int) -> None:
         self._env = env
-        self._limit = min(limit, NODE_LIMIT)
+        self.limit = min(limit, NODE_LIMIT)
         self._open: dict[asyncio.Task[None], Destination] = {}
         self._counts: Counter[Gate] = Counter()
 
@@ -103,8 +104,7 @@ class Streams:
             client.setblocking(False)
             if (destination := route(client)) is None:
                 client.close()
-            elif len(self._open) + self._counts[destination.gate] >= self._limit:
-                # No service gets more than it leaves to the others.
+            elif not self._has_room(destination.gate):
                 destination.gate.reject()
                 client.close()
             else:
@@ -112,6 +112,9 @@ class Streams:
                 self._open[task] = destination
                 self._counts[destination.gate] += 1
                 task.add_done_callback(partial(self._finish, client))
+
+    def _has_room(self, gate: Gate) -> bool:
+        return is_within_share(self._counts[gate] + 1, len(self._open) + 1, self.limit)
 
     def _finish(self, client: socket.socket, task: asyncio.Task[None]) -> None:
         self._counts -= Counter((self._open.pop(task).gate,))

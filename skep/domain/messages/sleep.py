@@ -34,7 +34,7 @@ class ServiceActivity(Struct, frozen=True, kw_only=True):
 
     service_id: ServiceId
     is_waiting: bool = False
-    """Whether the node holds connections. This is a request to wake the service."""
+    """Whether the node holds connections."""
     is_active: bool = False
     """Whether the node may have forwarded a connection within the idle timeout."""
     tasks: tuple[TaskActivity, ...] = ()
@@ -48,6 +48,11 @@ class ServiceActivity(Struct, frozen=True, kw_only=True):
     """The port of that connection, if a running task did not accept it."""
     has_overflowed: bool = False
     """Whether a connection was reset in the last few seconds because too many were held."""
+
+    @property
+    def needs_task(self) -> bool:
+        """Whether a client wants the service, even if the node had no room to hold it."""
+        return self.is_waiting or self.has_overflowed
 
 
 class ActivityReport(Struct, frozen=True, kw_only=True):

@@ -99,6 +99,11 @@ def test_stopped_and_held_services_are_not_woken() -> None:
     assert project_sleep(held) is not None
 
 
+def test_a_rejected_connection_wakes_the_service() -> None:
+    for service in (ASLEEP, CONFIRMING):
+        assert advance(service, report(has_overflowed=True)).spec.replicas == 1
+
+
 def test_a_release_waits_for_its_service_to_wake() -> None:
     service = replace(ASLEEP, update=UPDATE)
     assert reconcile(read_snapshot(begin(service), service, now_ns=NOW_NS)).is_empty
