@@ -17,7 +17,7 @@ from skep.netproxy.router.adapters.default_certificate import self_signed
 
 print(Encryption(KernelDriver(), bytes(range(32))).public_key.hex())
 print(*self_signed(), sep="")
-assert not {"cryptography", "pyroute2"} & sys.modules.keys()
+assert not {"cryptography", "pyroute2", "skep.netproxy.sleep"} & sys.modules.keys()
 """
 
 

@@ -221,7 +221,15 @@ async def _add_certificate(stage: Stage, env: Env, issuer: Identities, host: str
     await stage.call(stage.admin, "skep.v1.Control/CreateSecret", request)
 
 
-def test_manager_does_not_import_web_ui_at_startup() -> None:
+def test_manager_does_not_import_optional_features_at_startup() -> None:
     code = "import sys, skep.manager.main; print([m for m in sys.modules if m in sys.argv[1:]])"
-    command = (sys.executable, "-c", code, "skep.ui", "skep.client", "aiohttp")
+    command = (
+        sys.executable,
+        "-c",
+        code,
+        "skep.ui",
+        "skep.client",
+        "aiohttp",
+        "skep.manager.sleep",
+    )
     assert subprocess.check_output(command, cwd=ROOT) == b"[]\n"
