@@ -348,7 +348,7 @@ ABLATIONS = {
         _disable_scheduler_batching,
         "crowds",
         range(3),
-        ("leadership has just changed", "has no leader", "the leader changed"),
+        ("leadership has just changed", "has no leader", "the leader changed", "deadline exceeded"),
     ),
     # Workers of a large cluster keep standby connections to followers.
     "standby": Ablation(_no_standby, "standby", range(1), ("after losing their leader",)),

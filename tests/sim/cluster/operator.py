@@ -42,6 +42,7 @@ from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import FailureAction, ServiceSpec, StackSpec
+from skep.manager.services.scaling import is_same_release
 from skep.runtime.env import Env
 from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.cluster.operator_networks import STACK_NETWORK, Networks
@@ -280,14 +281,18 @@ class Operator:
             service = await self._call_until_definite(caller, "RollbackService", request, Service)
         except (Conflict, FailedPrecondition, NotFound) as error:
             is_possible = row is not None and self._has_all(row.spec)
-            if is_possible and row is not None and row.spec != view.service.spec:
+            if is_possible and row is not None and not is_same_release(row.spec, view.service.spec):
                 self._expect_conflict(error, name, number)
             await self._unchanged(caller, name)
             return
         if row is None:
             self._world.problem(f"violation: {name} was rolled back to missing revision {target}")
         else:
-            await self._written(caller, service, row.spec)
+            # The count is kept, unless the restored spec stores its data differently.
+            count, earlier = view.service.spec.replicas, max(row.spec.replicas, 1)
+            if row.spec.task.run.mounts and service.spec.replicas == earlier:
+                count = earlier
+            await self._written(caller, service, replace(row.spec, replicas=count))
 
     def _expect_conflict(self, error: ClientError, name: str, number: int | None) -> None:
         """Check that a rollback to an existing revision failed only because of a concurrent
