@@ -9,14 +9,15 @@ from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, TRAFFIC_SPLIT_ATTRIBUTE
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, UpdateStrategy
-from skep.domain.spec.service import DOCKER, ServiceSpec, UpdateOrder, UpdatePolicy
+from skep.domain.spec.order import Dependency
+from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
 from skep.manager.adapters.metrics import canary_metrics, service_task_metrics
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.restore import build_restored_database
 from skep.manager.store.core.transaction import Transaction
 from tests.sim.cluster.routers import ROUTER
-from tests.trace.support.stage import Stage
+from tests.trace.support.stage import Stage, spec
 from tests.trace.test_canary import (
     BLUE_GREEN,
     abort,
@@ -199,3 +200,21 @@ def test_gauges_report_the_release_and_do_not_count_tasks_without_traffic() -> N
     stage.report(healthy(stage, 1)[0], TaskState.FAILED)
     desired, available, _ = service_task_metrics([stage.service()], stage.tasks())
     assert (desired.samples[0].value, available.samples[0].value) == (1, 0)
+
+
+def test_release_that_waited_for_a_dependency_is_checked_again() -> None:
+    def shop(release: int) -> StackSpec:
+        db = spec("db", image=f"db:{release}")
+        dependency = Dependency(service="web", on="db")
+        return StackSpec(name="shop", services=(web(release), db), dependencies=(dependency,))
+
+    stage = cluster()
+    stage.deploy(shop(1))
+    wait(stage)
+    stage.deploy(shop(2))
+    stage.create(ROUTER)
+    wait(stage)
+    update = stage.stack().update
+    assert update is not None
+    assert "cannot divide requests" in update.reason
+    assert stage.service().revision == 1

@@ -28,11 +28,11 @@ from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
 from skep.manager.control.core import autoscale
 from skep.manager.control.core.backups import check_backups
-from skep.manager.control.core.canary import check_release
 from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestrator.core.plan import Decision
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import is_running, sort_by_age
+from skep.manager.resources.core.canary import check_release
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
 from skep.manager.resources.core.files import check_files, with_ids
 from skep.manager.resources.core.find import find

@@ -11,6 +11,8 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import NAMESPACE, Port, Protocol, ServiceSpec
+from skep.errors import CallError, Rejected
+from skep.manager.resources.core.canary import check_release
 from skep.manager.resources.core.checks import mark_removed
 from skep.manager.services import revisions
 from skep.manager.store.core.tables import View
@@ -67,7 +69,21 @@ def apply_change(
     elif service.is_removing:
         return "it is being removed"
     else:
-        revisions.change(tx, service, spec)
+        return _change_service(tx, service, spec)
+    return ""
+
+
+def _change_service(tx: Transaction, service: Service, spec: ServiceSpec) -> str:
+    """Apply a spec, unless its release has become unsafe since it was submitted."""
+    if spec.canary.is_enabled:
+        trial = Transaction(tx, tx.now_ns)
+        try:
+            check_release(trial, service, revisions.change(trial, service, spec), "spec")
+        except CallError as error:
+            return error.message
+        except Rejected as error:
+            return str(error)
+    revisions.change(tx, service, spec)
     return ""
 
 
