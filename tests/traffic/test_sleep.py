@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import resource
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.spec.service import ServiceSpec
 from skep.netproxy.sleep.core import rules
+from skep.netproxy.sleep.gate import HELD_LIMIT
 from tests.support import sleepyweb
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import TARGET, unavailable_reason
@@ -155,6 +157,22 @@ def test_a_thousand_connections_pass_a_small_accept_queue(site: Sleepers) -> Non
     spec = site.spec("flooded", delay_s=3.0)
     site.start_asleep(spec)
     assert site.flood(spec, "port", 1000) == 1000
+
+
+def test_a_node_starts_tasks_while_it_holds_many_connections(site: Sleepers) -> None:
+    deaf, other = site.spec("deaf", delay_s=3600.0), site.spec("other", node="w1")
+    site.start_asleep(deaf, other)
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    address = site.address, site.locate(deaf, "port")[0]
+    with contextlib.ExitStack() as stack:
+        for _ in range(HELD_LIMIT + 100):
+            with contextlib.suppress(ConnectionResetError):
+                stack.enter_context(socket.create_connection(address, WITHIN_S))
+        failure = eventually(lambda: (site.row(deaf).sleep or SleepStatus()).failure, WITHIN_S)
+        assert failure is not None
+        assert "too many were waiting" in failure.message
+        site.post(other, "port")
 
 
 def test_a_restarted_netproxy_holds_connections(site: Sleepers) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import logging
 import socket
 from collections import Counter
@@ -32,6 +33,8 @@ CHUNK_BYTES = 32 * 1024
 ACCEPT_BATCH = 64
 # How long to stop accepting when the process has no descriptors or memory left.
 ACCEPT_PAUSE_S = 0.5
+# FD_SETSIZE. Lower descriptors stay free for libnftables, which uses select(2).
+FIRST_DESCRIPTOR = 1024
 
 
 class Destination(NamedTuple):
@@ -92,7 +95,7 @@ class Streams:
     ) -> None:
         for _ in range(ACCEPT_BATCH):
             try:
-                client, _ = listener.accept()
+                client = _renumber(listener.accept()[0])
             except (BlockingIOError, ConnectionError):
                 return
             except OSError as error:
@@ -181,7 +184,13 @@ async def _copy(source: socket.socket, sink: socket.socket) -> bool:
 
 
 def _new_socket(namespace: str | None) -> socket.socket:
-    created = run_inside(namespace, socket.socket)
+    created = _renumber(run_inside(namespace, socket.socket))
     created.setblocking(False)
     sockets.set_inherited(created)
     return created
+
+
+def _renumber(original: socket.socket) -> socket.socket:
+    """Move a socket to `FIRST_DESCRIPTOR` or above. Closes it and raises OSError on failure."""
+    with original:
+        return socket.socket(fileno=fcntl.fcntl(original, fcntl.F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR))
