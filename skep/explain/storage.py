@@ -127,6 +127,23 @@ def drain_notes(
     ]
 
 
+def sleeper_drain_note(
+    spec: ServiceSpec, drained: Sequence[Node], others: Iterable[Node], volumes: Iterable[Volume]
+) -> str:
+    """Explain why a sleeping service could not wake on `others` after a drain, or return ""."""
+    names = {node.id: node.name for node in drained}
+    for volume, place in _pins(spec, volumes):
+        if place.node_id in names and (place.slot == 1 or is_single_replica(spec)):
+            return (
+                f"{spec.name} cannot wake until {names[place.node_id]} is active again, because "
+                f"{volume.name} exists only on that node"
+            )
+    rules = spec.task.placement.constraints
+    if any(are_met(rules, n) for n in drained) and not any(are_met(rules, n) for n in others):
+        return f"{spec.name} cannot wake, because no other active node can run it"
+    return ""
+
+
 def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, VolumeLocation]]:
     """Yield the volumes that pin a service's slots to nodes, with their locations."""
     local = [storage for storage in storage_of(spec) if storage.is_local]

@@ -24,7 +24,7 @@ from skep.domain.spec.service import ServiceMode
 from skep.explain.text import join_names
 from skep.manager.control.core.autolock import unlock_key
 from skep.manager.orchestrator.core.snapshot import read_snapshot
-from skep.manager.resources.core.drains import list_drain_warnings
+from skep.manager.resources.core.drains import list_drain_warnings, list_sleeper_warnings
 from skep.manager.storage.core.pool import is_healed
 from skep.manager.store.core.tables import View
 
@@ -83,6 +83,8 @@ def _describe_cluster(
 def _describe_services(view: View, node: Node) -> Iterator[str]:
     tasks = [task for task in view.tasks_of_node(node.id) if _is_available(task) and not task.run]
     if not tasks:
+        if node.availability is Availability.ACTIVE:
+            yield from list_sleeper_warnings(view, [node])
         return
     warnings = list_drain_warnings(view, [node])
     yield from warnings

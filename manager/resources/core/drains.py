@@ -7,7 +7,7 @@ from collections.abc import Container, Sequence
 from skep.domain.base import replace
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Service, Task, Volume
-from skep.explain.storage import drain_notes
+from skep.explain.storage import drain_notes, sleeper_drain_note
 from skep.explain.text import join_names
 from skep.manager.scheduler.core.filters import loads_by_node
 from skep.manager.scheduler.core.place import count_loads, place
@@ -25,6 +25,7 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
     fixed = [volume for volume in volumes if volume.name not in moved]
     notes = (note for node in nodes for note in drain_notes(node, specs, view.all(Task), fixed))
     warnings = [note.removeprefix("warning: ") for note in notes]
+    warnings += list_sleeper_warnings(view, nodes, moved)
     reader = RequirementsReader(view)
     evicted = {
         task.name: replace(task, node_id=None)
@@ -46,3 +47,15 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
         f"{join_names(names)} cannot run elsewhere: {reason}"
         for (_, reason), names in sorted(slots.items())
     ]
+
+
+def list_sleeper_warnings(
+    view: View, nodes: Sequence[Node], moved: Container[str] = ()
+) -> list[str]:
+    """Describe the sleeping services that data or constraints would keep from waking."""
+    node_ids = {node.id for node in nodes}
+    active = [n for n in view.all(Node) if n.availability is Availability.ACTIVE and n.runs_tasks]
+    others = [node for node in active if node.id not in node_ids and node.is_responsive]
+    fixed = [volume for volume in view.all(Volume) if volume.name not in moved]
+    specs = (service.spec for service in view.all(Service) if service.is_sleeping)
+    return sorted(filter(None, (sleeper_drain_note(s, nodes, others, fixed) for s in specs)))

@@ -1,4 +1,4 @@
-"""Restores and recoveries of a service that is sleeping."""
+"""Restores, recoveries and drains of a service that is sleeping."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import pytest
 
 from skep.domain.rows.restores import RestorePhase
 from skep.domain.rows.states import TaskState
+from skep.manager.reboots.core.checks import list_interruptions
 from tests.support.inprocess import Exit
 from tests.support.inprocess.shell import Shell
 from tests.unit.cli.test_backup_restore import (
     STACK,
     Nodes,
     fail,
+    get_volume,
     is_running,
     kill_database_node,
     nodes,
@@ -65,3 +67,16 @@ def test_recovery_after_the_loss_of_its_node(shell: Shell) -> None:
     kill_database_node(shell)
     succeed(shell, "service recover shop_db --latest --allow-empty -y")
     succeed(shell, "service scale shop_db=1")
+
+
+def test_drains_and_reboots_warn_that_it_cannot_wake(shell: Shell) -> None:
+    succeed(shell, "service scale shop_web=0 shop_tail=0")
+    node = shell.cluster.node(get_volume(shell).locations[0].node_id.removesuffix("-id"))
+    flags = f"--autoscale-min 0 --autoscale-max 1 -p 80:80 --constraint node.id=={node.id}"
+    succeed(shell, f"service create --name tied {flags} serve")
+    succeed(shell, "service scale tied=0")
+    interruptions = shell.cluster.write(lambda tx: list_interruptions(tx, node, ()))
+    succeed(shell, f"node update {node.name} --availability drain")
+    for text in (shell.err, " ".join(item.message for item in interruptions)):
+        assert f"shop_db cannot wake until {node.name} is active again" in text
+        assert "tied cannot wake" in text
