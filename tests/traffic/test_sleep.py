@@ -172,6 +172,8 @@ def test_a_node_starts_tasks_while_it_holds_many_connections(site: Sleepers) -> 
         failure = eventually(lambda: (site.row(deaf).sleep or SleepStatus()).failure, WITHIN_S)
         assert failure is not None
         assert "too many were waiting" in failure.message
+        descriptors = Path(f"/proc/{site.net.cluster.pid_of('w1.netproxy')}/fd").iterdir()
+        assert sum(int(path.name) < 1024 for path in descriptors) < 512
         site.post(other, "port")
 
 
