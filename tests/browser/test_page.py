@@ -48,6 +48,28 @@ def test_autoscaled_service_shows_its_decisions(page: Browser, shared: LocalClus
         shared.skep("service", "rm", "mailer")
 
 
+def test_blue_green_release_is_promoted(page: Browser, shared: LocalCluster) -> None:
+    strategy = ("--update-strategy", "blue-green", "--canary-keep-old", "0s")
+    shared.skep("service", "create", "--name", "store", *strategy, "sleep", "999")
+    try:
+        shared.skep("service", "update", "store", "--env-add", "VERSION=2")
+        page.click("store")
+        page.click("Promote")
+        page.sees("skep service promote", within="dialog")
+        page.click("Promote", "dialog button")
+        eventually(lambda: shared.sdk.services.get("store").is_converged, 60)
+        assert shared.sdk.services.get("store").service.revision == 2
+    finally:
+        shared.skep("service", "rm", "store")
+
+
+def test_rebalance_shows_plan_and_starts_a_run(page: Browser, shared: LocalCluster) -> None:
+    page.click("Rebalance")
+    page.sees("skep node rebalance", within="dialog")
+    page.click("Rebalance", "dialog button")
+    shared.sdk.rebalancing.wait(eventually(lambda: shared.sdk.rebalancing.status().run.number, 60))
+
+
 def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCluster) -> None:
     def break_it(spec: ServiceSpec) -> ServiceSpec:
         run = replace(spec.task.run, command=("sh", "-c", "echo no database; exit 3"), args=())
