@@ -7,7 +7,10 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.sleep import SleepStatus, WakeFailure
 
 FAILURE_SHOWN_NS = 3600 * SECOND_NS
-FAILURE_ADVICE = "check that a task starts and listens on the port, or increase wake_timeout"
+FAILURE_ADVICE = (
+    "check that a task starts and listens on the port; increase wake_timeout if it starts slowly, "
+    "or set min to 1 if many clients connect at once"
+)
 
 
 def find_recent_failure(service: Service, now_ns: int) -> WakeFailure | None:
