@@ -56,6 +56,8 @@ FILE_TIMEOUT_S = 10.0
 RECENT_LISTINGS = 8
 # Delay before removing certificates. A router that exits is replaced within seconds.
 REMOVAL_DELAY_S = 60.0
+# Anyone can request a challenge. Beyond this limit, the oldest connection is closed.
+CHALLENGE_CONNECTIONS_LIMIT = 128
 
 
 class RouterServer:
@@ -85,6 +87,7 @@ class RouterServer:
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._is_unresponsive = False
         self._challenges: Mapping[str, str] = {}
+        self._challenge_clients: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._servers: list[asyncio.Server] = []
         self._closed = socket.socket()  # Bound but not listening, so it refuses connections.
         self._ports = LocalPorts(0, 0)
@@ -300,7 +303,13 @@ class RouterServer:
     async def _serve_challenges(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        await _serve(reader, writer, self._challenge)
+        if len(self._challenge_clients) >= CHALLENGE_CONNECTIONS_LIMIT:
+            self._challenge_clients.pop(next(iter(self._challenge_clients))).transport.abort()
+        self._challenge_clients[reader] = writer
+        try:
+            await _serve(reader, writer, self._challenge)
+        finally:
+            self._challenge_clients.pop(reader, None)
 
 
 async def _serve(

@@ -309,3 +309,23 @@ def test_restarted_netproxy_does_not_clear_the_routes(tmp_path: Path) -> None:
             assert "127.32.16.0/32" in listed
 
     asyncio.run(asyncio.wait_for(scenario(), 30.0))
+
+
+def test_challenge_responder_closes_its_oldest_connection_at_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("skep.netproxy.router.adapters.server.CHALLENGE_CONNECTIONS_LIMIT", 2)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as (server, _), asyncio.timeout(10):
+            clients = []
+            for _number in range(3):
+                reader, writer = await asyncio.open_connection("127.0.0.1", server._ports.responder)
+                writer.write(b"GET / HTTP/1.1\r\n\r\n")
+                await reader.readuntil(b"not found")
+                clients.append((reader, writer))
+            assert await clients[0][0].read() == b""
+            for _reader, writer in clients:
+                writer.close()
+
+    asyncio.run(scenario())
