@@ -125,7 +125,7 @@ def nodes_and_services() -> list[dict[str, Any]]:
         write("PromoteService", {"ref": "web"}, fails="FAILED_PRECONDITION"),
         write("AbortService", {"ref": "web"}, fails="FAILED_PRECONDITION"),
         read("ListRevisions", {"service": "web"}, {"revisions": [{"number": "1"}]}),
-        read("GetService", {"ref": "web"}, running),
+        read("GetService", {"ref": "web"}, {**running, "running": "3"}),
         call(
             "Watch",
             {"from_version": "$version", "kinds": ["service"]},
