@@ -307,7 +307,12 @@ def test_daemons_have_no_other_http_client() -> None:
         if client.search(path.read_text())
     ]
     # Probes connect only to a task, and their socket limits the size of the response.
-    assert sorted(files) == ["skep/rpc/boundedhttp.py", "worker/engine/adapters/http_probe.py"]
+    # A queue URL is fetched by a separate process, with limits on its output and run time.
+    assert sorted(files) == [
+        "skep/rpc/boundedhttp.py",
+        "worker/adapters/fetch.py",
+        "worker/engine/adapters/http_probe.py",
+    ]
 
 
 # ---------------------------------------------------------------------- engine pull progress
