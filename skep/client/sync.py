@@ -58,14 +58,15 @@ from skep.domain.messages.execution import ExecSpec, TerminalSize
 from skep.domain.messages.oneoffs import OneOffSpec, OneOffView
 
 A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Blocking(Generic[A]):
-    """A blocking wrapper around an async client object of type `A`."""
+class Blocking(Generic[A_co]):
+    """A blocking wrapper around an async client object of type `A_co`."""
 
-    def __init__(self, inner: A, loop: LoopThread) -> None:
+    def __init__(self, inner: A_co, loop: LoopThread) -> None:
         self._inner = inner
         self._loop = loop
 

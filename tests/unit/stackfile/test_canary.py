@@ -75,7 +75,8 @@ def test_test_host_is_claimed_and_secured_like_any_host() -> None:
     stack = load(file("x-canary: {test_host: b.org}", "x-http: {host: a.org, tls: auto}"))
     assert hosts_of(stack.only) == set(routing_of(stack.only).secured) == {"a.org", "b.org"}
     (preview,) = isolate_preview(stack.spec, "pr").services
-    assert (hosts_of(preview), preview.canary.is_enabled) == ({"pr.a.org", "pr.b.org"}, False)
+    assert hosts_of(preview) == {"pr.a.org", "pr.b.org"}
+    assert not preview.canary.is_enabled
 
 
 def test_test_host_keeps_the_precedence_of_a_protected_route() -> None:
