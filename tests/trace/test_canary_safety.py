@@ -218,3 +218,24 @@ def test_release_that_waited_for_a_dependency_is_checked_again() -> None:
     assert update is not None
     assert "cannot divide requests" in update.reason
     assert stage.service().revision == 1
+
+
+def test_stack_deploy_cannot_continue_without_its_canary() -> None:
+    stage = cluster()
+    for release in (1, 2, 3):
+        stage.deploy(shop(release))
+        wait(stage)
+        if release == 2:
+            promote(stage)
+            wait(stage)
+    for reverted in (web(2), web(1, NO_CANARY)):
+        with pytest.raises(CallError, match="skep service abort web"):
+            stage.update(reverted)
+    with pytest.raises(CallError, match="skep service abort web"):
+        stage.roll_back("web", 1)
+    stage.update(web(4))
+    wait(stage)
+    assert stage.service("front").task_revision == 2
+    promote(stage)
+    wait(stage)
+    assert stage.service("front").task_revision == 3

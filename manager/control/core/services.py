@@ -32,7 +32,7 @@ from skep.manager.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestrator.core.plan import Decision
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import is_running, sort_by_age
-from skep.manager.resources.core.canary import check_release
+from skep.manager.resources.core.canary import check_not_withdrawn, check_release
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
 from skep.manager.resources.core.files import check_files, with_ids
 from skep.manager.resources.core.find import find
@@ -106,6 +106,7 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
         write_spec(tx, request.stack, spec, new_id)
         service = find(tx, Service, service.id)
     changed = change_service(tx, service, spec)
+    check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
     return changed
 
@@ -291,6 +292,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False
     )
+    check_not_withdrawn(tx, service, rolled_back)
     restart_dependents(tx, service)
     return rolled_back
 

@@ -1,4 +1,4 @@
-"""Checks that a canary or blue-green release is safe to start."""
+"""Checks that a canary or blue-green release is safe to start or to replace."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from skep.domain.ingress import is_router
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.nodes import TRAFFIC_SPLIT_ATTRIBUTE, Node, NodeState
 from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.routing import routing_of
 from skep.domain.storage import may_retain_anonymous_volumes, named_targets
@@ -42,6 +43,26 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
         _check_stable_tasks(view, old, status, field)
     if routing_of(new.spec).ports:
         _check_router_nodes(view, field)
+
+
+def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
+    """Raise CallError if a change to one service drops a release that its stack is waiting for.
+
+    The stack's deploy would otherwise update the dependent services, and report success.
+    """
+    if old.canary is None or not old.canary.phase.keeps_stable:
+        return
+    if new.canary is not None or new.task_revision == old.task_revision:
+        return
+    stack = view.get(Stack, old.stack_id or "")
+    if stack is None or stack.update is None or stack.update.state is not UpdateState.UPDATING:
+        return
+    if any(change.name == old.name for change in stack.update.services):
+        raise failed_precondition(
+            f"the deploy of stack {stack.name!r} is waiting for the release of service "
+            f"{old.name!r}, which this change would discard; first run 'skep service abort "
+            f"{old.name}', or deploy the stack again"
+        )
 
 
 def _check_router_nodes(view: View, field: str) -> None:
