@@ -12,6 +12,7 @@ from skep.domain.checks.service import ports_collide
 from skep.domain.claims import claims_after
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.releases import release_identity
+from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -31,12 +32,7 @@ from skep.manager.services import canary_status, failed_images
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
-from skep.manager.services.scaling import (
-    autoscale_status_after,
-    is_same_release,
-    scale,
-    with_count_of,
-)
+from skep.manager.services.scaling import autoscale_status_after, scale, with_count_of
 from skep.manager.services.stopped import as_started
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction

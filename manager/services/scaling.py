@@ -17,11 +17,6 @@ from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 
-def is_same_release(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether two specs are equal apart from their replica counts."""
-    return replace(old, replicas=new.replicas) == new
-
-
 def scale(tx: Transaction, service: Service, replicas: int) -> Service:
     """Write a service with a new replica count, and return it. The caller checks quotas."""
     scaled = replace(service, spec=with_replicas(service.spec, replicas))
@@ -66,18 +61,3 @@ def autoscale_status_after(service: Service, spec: ServiceSpec) -> AutoscaleStat
         return None
     is_same = spec.autoscale == service.spec.autoscale
     return service.autoscale if is_same else AutoscaleStatus(decisions=service.autoscale.decisions)
-
-
-def find_previous_release(view: View, service: Service) -> int | None:
-    """Return the default target of a manual rollback, or None if there is none.
-
-    Revisions that Skep 0.2.0 created by scaling are skipped.
-    """
-    number = service.previous_revision
-    while number is not None:
-        row = view.get(Revision, revision_id(service.id, number))
-        if row is None or not is_same_release(row.spec, service.spec):
-            break
-        is_first = number == 1 or row.note.startswith("automatic rollback")
-        number = None if is_first else number - 1
-    return number

@@ -19,6 +19,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.releases import with_preserved_fields
+from skep.domain.revisions import find_previous_release, is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
@@ -51,7 +52,7 @@ from skep.manager.services.runs import (
     replace_active_runs,
     supersede_runs,
 )
-from skep.manager.services.scaling import find_previous_release, is_same_release, with_count_of
+from skep.manager.services.scaling import with_count_of
 from skep.manager.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.stacks.core.stack_updates import restart_dependents
 from skep.manager.store.core.transaction import Transaction
@@ -264,7 +265,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         # Otherwise, a stack update would go on to release the services that depend on this one.
         return abort(tx, service, f"aborted by {author_of(tx)}")
     if number is None:
-        number = find_previous_release(tx, service)
+        number = find_previous_release(service, tx.revisions_of(service.id))
     if number is None:
         raise failed_precondition(
             f"service {service.name!r} has no previous spec to roll back to; specify a revision "

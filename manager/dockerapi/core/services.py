@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any
 
+from skep.domain.revisions import find_previous_release
 from skep.domain.rows.objects import Network, Revision, Service, Vip, revision_id
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
@@ -88,7 +89,7 @@ def host_ports(service: Service) -> tuple[Port, ...]:
 
 
 def _previous(view: View, service: Service) -> Revision | None:
-    number = service.previous_revision
+    number = find_previous_release(service, view.revisions_of(service.id))
     return None if number is None else view.get(Revision, revision_id(service.id, number))
 
 

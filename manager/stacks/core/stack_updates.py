@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.revisions import is_same_release
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
@@ -24,7 +25,6 @@ from skep.manager.resources.core.stack_revisions import record_failure
 from skep.manager.services import failed_images, revisions
 from skep.manager.services.authors import author_of
 from skep.manager.services.canary_status import revision_to_restore
-from skep.manager.services.scaling import is_same_release
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
 from skep.manager.stacks.core.release_watch import start_watch

@@ -38,11 +38,11 @@ from skep.domain.messages.control import (
     UpdateNodeRequest,
     UpdateServiceRequest,
 )
+from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import FailureAction, ServiceSpec, StackSpec
-from skep.manager.services.scaling import is_same_release
 from skep.runtime.env import Env
 from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.cluster.operator_networks import STACK_NETWORK, Networks
