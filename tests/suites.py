@@ -111,6 +111,7 @@ SUITES: Mapping[str, Suite] = {
         command=PYTEST,
         paths=("traffic",),
         needs_root=True,
+        packages=_DOCKERD,
     ),
     "cluster-smoke": Suite(
         "the smoke tests of the cluster suite",

@@ -108,7 +108,7 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
 
     Args:
         router: The user's settings.
-        directory: Directory with the files that netproxy writes for Traefik.
+        directory: Traefik's working directory, with the files that netproxy writes for it.
         host: Address to listen on, or "" for all addresses.
         ping: Argument that sets the address of the health check.
     """
@@ -129,7 +129,8 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
         "--metrics.prometheus.addRoutersLabels=true",
         "--metrics.prometheus.addEntryPointsLabels=false",
         f"{ingress.SERVICE_METRICS_FLAG}=true",
-        f"--providers.swarm.endpoint=unix://{directory}/{ROUTER_SOCKET}",
+        # The full path can exceed the limit of 107 bytes for a Unix socket address.
+        f"--providers.swarm.endpoint=unix:///proc/self/cwd/{ROUTER_SOCKET}",
         # netproxy long-polls: it delays the response until the configuration changes.
         "--providers.swarm.refreshSeconds=20ms",
         f"--providers.file.filename={directory}/{ROUTER_FILE}",

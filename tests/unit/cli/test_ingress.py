@@ -34,7 +34,7 @@ def test_the_router_listens_on_all_addresses_of_its_node() -> None:
     run = spec.task.run
     assert "--entryPoints.web.address=:80" in run.args
     assert "--entryPoints.ping.address=127.0.0.1:7419" in run.args
-    assert "--providers.swarm.endpoint=unix://{{.Node.Router}}/services.sock" in run.args
+    assert "--providers.swarm.endpoint=unix:///proc/self/cwd/services.sock" in run.args
     assert (run.user, run.container.network_mode) == ("root", "host")
     assert run.working_dir == "{{.Node.Router}}"
     assert is_router(spec)
