@@ -1,10 +1,12 @@
 """A script that reads a URL from stdin, and writes the body of its response to stdout.
 
 It runs without privileges in a task's network, using only the system's Python. It follows no
-redirects and uses no proxy. The caller limits its run time and output.
+redirects and uses no proxy. The caller limits its run time and output. Its argument is the UID to
+switch to if the task runs as root, which is the default in a local cluster that root has started.
 """
 
 import base64
+import codecs
 import http.client
 import os
 import sys
@@ -29,6 +31,11 @@ def _connect(url: SplitResult) -> http.client.HTTPConnection:
 
 def main() -> None:
     """Fetch the URL. Exit with a message if the response is unsuccessful or incomplete."""
+    if os.geteuid() == 0:
+        codecs.lookup("idna")  # It loads lazily, and the new user may be unable to read it.
+        os.setgroups(())
+        os.setgid(int(sys.argv[1]))
+        os.setuid(int(sys.argv[1]))
     url = urlsplit(sys.stdin.readline().strip())
     headers = {"Host": url.netloc.rpartition("@")[2], "User-Agent": "skep-autoscaler"}
     if url.username is not None:

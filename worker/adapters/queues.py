@@ -46,7 +46,7 @@ class QueueReader:
         self._env = env
         self._work = work
         self._processes = processes
-        self._fetch = (processes.tools.python, "-I", "-S", "-c", _read_script())
+        self._fetch = (processes.tools.python, "-I", "-S", "-c", _read_script(), str(FETCH_UID))
 
     async def read(self, job: QueueJob, docker: DockerEngine | None) -> int:
         """Return the queue length. `docker` is the task's engine if the task is a container.

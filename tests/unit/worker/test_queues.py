@@ -1,10 +1,18 @@
-"""Tests of parsing a queue length."""
+"""Tests of fetching and parsing a queue length."""
 
 from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
 from skep.errors import Rejected
+from skep.worker.adapters import fetch
+from skep.worker.adapters.queues import FETCH_UID
 from skep.worker.core.queues import parse_length
 
 
@@ -31,3 +39,16 @@ def test_other_output_is_not_an_empty_queue(output: bytes) -> None:
 def test_missing_field_is_not_an_empty_queue(output: bytes) -> None:
     with pytest.raises(Rejected):
         parse_length(output, "n")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
+def test_url_is_never_fetched_as_root() -> None:
+    command = (sys.executable, "-I", "-S", fetch.__file__, str(FETCH_UID))
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as process,
+    ):
+        print(f"http://127.0.0.1:{server.getsockname()[1]}", file=process.stdin, flush=True)
+        with server.accept()[0]:
+            status = Path(f"/proc/{process.pid}/status").read_text()
+    assert "Uid:" + f"\t{FETCH_UID}" * 4 in status
