@@ -15,7 +15,6 @@ from skep.domain.rows.objects import Service
 from skep.domain.spec.autoscale import QueueSpec
 from skep.errors import CallError, Retryable
 from skep.manager.autoscaler.core import queues
-from skep.manager.autoscaler.core.capacity import CapacitySearch
 from skep.manager.autoscaler.core.decisions import Decider, Decision, clear_status, write_decision
 from skep.manager.autoscaler.core.recommender import PERIOD_S
 from skep.manager.autoscaler.core.samples import read_samples
@@ -25,6 +24,7 @@ from skep.manager.livemetrics.feed import LiveFeed
 from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.orchestrator.core.slots import is_running
 from skep.manager.reconciler.loop import Reconciler
+from skep.manager.resources.core.replica_capacity import CapacitySearch
 from skep.manager.services.oneoffs import is_queue_watcher
 from skep.manager.store.core.command import Change
 from skep.runtime.actor import Mailbox

@@ -14,6 +14,7 @@ from skep.manager.dispatcher.core.drain import REPORT_VALID_S
 from skep.manager.endpoints.core.sleep import is_diverted
 from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.reconciler.loop import Reconciler
+from skep.manager.resources.core.replica_capacity import CapacitySearch
 from skep.manager.services.demand import needs_dependencies
 from skep.manager.sleep.core import steps
 from skep.manager.sleep.core.reports import Reports, combine
@@ -25,6 +26,8 @@ log = logging.getLogger(__name__)
 
 # Times between passes. Reports and changes that wake a service cause a pass immediately.
 DIVERTED_PERIOD_S, AWAKE_PERIOD_S, ASLEEP_PERIOD_S = 0.1, 1.0, 5.0
+# Checking that a sleeping service could be scheduled reads all nodes and volumes.
+WAKE_CHECKS_PER_S = 5
 
 
 class SleepController(Reconciler):
@@ -40,6 +43,7 @@ class SleepController(Reconciler):
         self._by_manager: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = {}
         self._reports: Reports | None = None
         self._states: dict[Hashable, tuple[object, float]] = {}
+        self._wake_check_at: dict[Hashable, float] = {}
 
     async def started(self) -> None:
         await super().started()
@@ -83,12 +87,30 @@ class SleepController(Reconciler):
         service = self.store.tables.get(Service, service_id)
         if before is None or service is None or not service.spec.can_sleep:
             self._states.pop(key, None)
+            self._wake_check_at.pop(key, None)
             return
         if service.is_sleeping != before.is_sleeping:
             state = "sleeping" if service.is_sleeping else "awake"
             log.info("service=%s state=%s", service.name, state)
         period_s = ASLEEP_PERIOD_S if service.is_sleeping else AWAKE_PERIOD_S
         self.requeue_after(key, DIVERTED_PERIOD_S if is_diverted(service) else period_s)
+        if service.is_sleeping and not service.holds:
+            await self._check_can_wake(service)
+
+    async def _check_can_wake(self, service: Service) -> None:
+        """Report a service that no node could run, before a client has to find that out."""
+        view, now = self.store.tables, self.env.now()
+        # The first check is delayed, because nodes need time to connect to a new leader.
+        due_at = self._wake_check_at.setdefault(service.id, now + steps.REPORT_GRACE_S)
+        if now < due_at or any(view.tasks_of_service(service.id)):
+            return
+        self._wake_check_at[service.id] = now + len(self._wake_check_at) / WAKE_CHECKS_PER_S
+        search = CapacitySearch(view, service, 1)
+        while not search.is_finished:
+            search.fill_next_node()
+            await self.env.clock.sleep(0.0)
+        reason = "" if search.replicas else search.explain_rejections()
+        await self.update_if_due(lambda tx: steps.record_wake_blocker(tx, service, reason))
 
     def _receive(self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]) -> None:
         _, previous = self._by_manager.get(manager_id, (0.0, ()))

@@ -293,6 +293,8 @@ def _sleep_findings(inputs: DiagnosisInput) -> Iterator[Observation]:
     if failure := sleep.find_recent_failure(inputs.service, inputs.now_ns):
         age = format_duration(inputs.now_ns - failure.at_ns)
         yield Observation("wake-up", f"{age} ago, {failure.message}", sleep.FAILURE_ADVICE)
+    if reason := sleep.find_wake_blocker(inputs.service):
+        yield Observation("wake-up", f"cannot wake: {reason}")
     if blocker := sleep.describe_blocker(inputs.service):
         yield Observation("autoscaling", blocker)
 

@@ -27,10 +27,17 @@ def describe_blocker(service: Service) -> str:
     return f"not scaling to zero: {blocker}" if blocker else ""
 
 
+def find_wake_blocker(service: Service) -> str:
+    """Return why a sleeping service could not start a task now, or ""."""
+    return service.sleep.wake_blocker if service.sleep and service.is_sleeping else ""
+
+
 def describe_sleep_change(old: Service, new: Service) -> list[str]:
     """Describe the problems that appeared between two versions of a service."""
     before, after = old.sleep or SleepStatus(), new.sleep or SleepStatus()
     phrases = [describe_blocker(new)] if after.blocker not in ("", before.blocker) else []
     if after.failure is not None and after.failure != before.failure:
         phrases.append(after.failure.message)
+    if after.wake_blocker not in ("", before.wake_blocker):
+        phrases.append(f"cannot wake: {after.wake_blocker}")
     return phrases

@@ -16,6 +16,7 @@ from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.explain import state
+from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names
 
 # The color class and the title of each status.
@@ -66,6 +67,8 @@ def status_line(view: StackView) -> tuple[str, str]:
     sleeping = [service.name for service in continuous if service.is_sleeping]
     if sleeping and view.status is StackStatus.CONVERGED:
         title += f"; sleeping: {join_names(sleeping)}"
+        if blocked := [service.name for service in continuous if find_wake_blocker(service)]:
+            return "bad", f"Cannot wake: {join_names(blocked)}"
     match view.status:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
             return severity, title

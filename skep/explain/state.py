@@ -12,6 +12,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
 from skep.explain.canary import describe_release
 from skep.explain.memory import killed_text
+from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names, times
 
 
@@ -76,6 +77,8 @@ def describe_service(view: ServiceView) -> Description:
         )
     if reason := view.service.hold_reason():
         return Description("busy", "On hold", view.service.budget_wait or reason)
+    if reason := find_wake_blocker(view.service):
+        return Description("bad", "Cannot wake", reason)
     reasons, update = problems(view), view.service.update
     if view.phase in _WITH_REASON and update is not None and update.reason:
         reasons = (update.reason, *reasons)

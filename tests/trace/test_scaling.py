@@ -13,9 +13,9 @@ from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.autoscaler.core.capacity import CapacitySearch
 from skep.manager.dockerapi.core.services import service_object, spec_index
 from skep.manager.dockerapi.core.specs import current_spec
+from skep.manager.resources.core.replica_capacity import CapacitySearch
 from skep.manager.resources.core.scaling import apply_decision
 from skep.manager.store.core.features import mark_upgraded
 from skep.manager.store.core.transaction import Transaction

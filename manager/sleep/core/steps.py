@@ -68,6 +68,7 @@ def advance(
     listening = (t.task_id for _, entry in activity for t in entry.tasks if t.is_listening)
     status = replace(
         status,
+        wake_blocker="",
         blocker=blocker if age_s >= REPORT_GRACE_S or status.blocker else "",
         listening_tasks=tuple(sorted(listening)) if is_needed_for_backup(tx, service) else (),
     )
@@ -83,6 +84,12 @@ def advance(
         status = replace(status, step=SleepStep.NONE)
         service = apply_decision(tx, service, 0, f"no connections for {idle_s:g} s")
     _write(tx, service, status)
+
+
+def record_wake_blocker(tx: Transaction, evaluated: Service, reason: str) -> None:
+    """Store why a sleeping service could not be scheduled, unless it has changed since."""
+    if tx.get(Service, evaluated.id) is evaluated:
+        _write(tx, evaluated, replace(evaluated.sleep or SleepStatus(), wake_blocker=reason))
 
 
 def state_key(service: Service, reports: Reports) -> object:

@@ -24,6 +24,7 @@ from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.explain import canary, jobs, remedies, state
 from skep.explain.advice import as_advice
+from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names, printable, short_id
 
 # Log lines shown for a failed task. `skep service logs` shows all of them.
@@ -159,6 +160,8 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
             lines += [f"note: {name} is {state.problem_text(problem)}" for problem in missing]
     affected: dict[str, list[str]] = {}
     for view in views:
+        if reason := find_wake_blocker(view.service):
+            lines.append(f"warning: {view.service.name} cannot wake: {reason}")
         for problem in view.path_problems:
             affected.setdefault(problem, []).append(view.service.name)
     lines += [

@@ -36,3 +36,5 @@ class SleepStatus(Struct, frozen=True, kw_only=True):
     failure: WakeFailure | None = None
     listening_tasks: tuple[TaskId, ...] = ()
     """While a backup needs the service, the tasks that listen on a TCP port."""
+    wake_blocker: str = ""
+    """While the service sleeps, why no node could run its task, or "" if one could."""

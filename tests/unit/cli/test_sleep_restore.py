@@ -80,3 +80,22 @@ def test_drains_and_reboots_warn_that_it_cannot_wake(shell: Shell) -> None:
     for text in (shell.err, " ".join(item.message for item in interruptions)):
         assert f"shop_db cannot wake until {node.name} is active again" in text
         assert "tied cannot wake" in text
+
+
+def test_status_shows_that_it_cannot_wake(shell: Shell) -> None:
+    def list_services() -> str:
+        shell.cluster.advance(20)
+        return succeed(shell, "service ls --no-trunc")
+
+    succeed(shell, "service scale shop_web=0 shop_tail=0")
+    node = get_volume(shell).locations[0].node_id.removesuffix("-id")
+    assert "Sleeping" in list_services()
+    succeed(shell, f"node update {node} --availability drain")
+    assert "Cannot wake" in list_services()
+    succeed(shell, f"node update {node} --availability active")
+    assert "Sleeping" in list_services()
+    kill_database_node(shell)
+    assert "Cannot wake" in list_services()
+    for command in ("service why shop_db", "service wait shop_db", "stack ls", "stack why shop"):
+        shell.skep(command)
+        assert "cannot wake" in (shell.out + shell.err).lower(), command

@@ -61,9 +61,11 @@ class CapacitySearch:
             return ""
         if self._is_single_writer:
             return "new replicas would run a revision that has single-writer storage or members"
-        return (
-            f"no capacity for more replicas: {explain(self._rejections, self._requirements.pins)}"
-        )
+        return f"no capacity for more replicas: {self.explain_rejections()}"
+
+    def explain_rejections(self) -> str:
+        """Return why the nodes that were searched cannot run another task."""
+        return explain(self._rejections, self._requirements.pins)
 
     def fill_next_node(self) -> None:
         """Count the replicas that fit on one more node."""
