@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from pathlib import Path
@@ -19,6 +20,9 @@ CPU_BOUND_TIMEOUT_S = 1100
 settings.register_profile("quick", deadline=None, derandomize=True, database=None, max_examples=40)
 settings.register_profile("long", deadline=None, max_examples=20_000, print_blob=True)
 settings.load_profile(os.environ.get("SKEP_FUZZ", "quick"))
+
+# With the default threshold, the CLI's unit tests spend 14% of their CPU time collecting garbage.
+gc.set_threshold(50_000)
 
 # Handle SIGTERM like Ctrl-C, so that the tests' clusters are cleaned up.
 signal.signal(signal.SIGTERM, signal.default_int_handler)
