@@ -29,6 +29,7 @@ from skep.domain.storage import (
     is_single_replica,
     may_retain_anonymous_volumes,
     normalize_path,
+    retained_targets,
     storage_of,
     writable_storage_of,
 )
@@ -97,6 +98,9 @@ def unmounted_volume_notes(
     mounted = {name for task in tasks if task.is_wanted for _, name in task.status.volumes}
     mounted.update(mount.source for spec in specs for mount in spec.task.run.mounts)
     stopped = {spec.name for spec in specs if spec.replicas == 0}
+    # The specs have the file's replica counts, so only the tasks show that a service is sleeping.
+    awake = {t.service_name for t in tasks if t.is_wanted and t.healthy_at_ns is not None}
+    sleeping = [spec for spec in specs if spec.can_sleep and spec.name not in awake]
     return [
         f"warning: volume {volume.name} still contains data from {mount.services[-1]} at "
         f"{mount.target}, but no task mounts it; mount it as an external volume, or delete it: "
@@ -105,6 +109,7 @@ def unmounted_volume_notes(
         if (mount := volume.anonymous) is not None
         and volume.name not in mounted
         and not (volume.lost or stopped.intersection(mount.services))
+        and not any(retained_targets(spec, [volume]) for spec in sleeping)
     ]
 
 

@@ -6,17 +6,20 @@ import pytest
 
 from skep.cli.errors import Exit
 from skep.domain.base import replace
-from skep.domain.rows.objects import Revision, revision_id
+from skep.domain.messages.control import RemoveRequest
+from skep.domain.rows.objects import Revision, Volume, revision_id
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.autoscale import AutoscaleSpec
-from skep.domain.spec.service import UpdateOrder, UpdatePolicy
+from skep.domain.spec.service import Port, UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
+from skep.explain.storage import unmounted_volume_notes
 from skep.manager.dockerapi.core.services import service_object, spec_index
 from skep.manager.dockerapi.core.specs import current_spec
 from skep.manager.resources.core.replica_capacity import CapacitySearch
 from skep.manager.resources.core.scaling import apply_decision
+from skep.manager.resources.core.volumes import remove_volume
 from skep.manager.store.core.features import mark_upgraded
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
@@ -216,3 +219,19 @@ def test_paused_update_does_not_autoscale_previous_single_writer(
         search.fill_next_node()
     assert search.replicas == replicas
     assert ("single-writer" in search.limit) is bool(mounts)
+
+
+def test_anonymous_volume_of_sleeping_service_is_in_use(stage: Stage) -> None:
+    stage.store.commit(mark_upgraded)
+    with_retained_volume(stage, 1)
+    to_zero = AutoscaleSpec(min_replicas=0, max_replicas=1)
+    declared = db(1, mounts=(), autoscale=to_zero, ports=(Port(target=80, published=80),))
+    deploy(stage, declared)
+    tx, request = Transaction(stage.store.tables, 0), RemoveRequest(request_id="", ref="retained")
+    assert not unmounted_volume_notes([declared], [], tx.all(Volume))
+    replaced = db(1, mounts=(replace(VOLUME, target="/data"),), autoscale=to_zero)
+    assert unmounted_volume_notes([replaced], [], tx.all(Volume))
+    with pytest.raises(CallError, match="which is sleeping"):
+        remove_volume(tx, request)
+    tx.update(replace(stage.service("db"), is_stopped=True))
+    remove_volume(tx, request)

@@ -19,6 +19,7 @@ from skep.domain.rows.objects import Object, OldCopy, Service, Task, Volume, Vol
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
+from skep.domain.storage import retained_targets
 from skep.domain.volumes import is_node_local, volume_name_problem
 from skep.errors import invalid_field
 from skep.manager.dispatcher.core.nodes import nodes_sharing_engine
@@ -279,11 +280,18 @@ def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> b
 
 
 def _describe_retention(view: View, volume: Volume) -> str:
-    """Describe the tasks that use or wait for a retained anonymous volume, or return ""."""
+    """Describe the tasks or the sleeping service that need an anonymous volume, or return ""."""
+    owners = _owners(view, volume)
+    for service in owners:
+        if service.is_sleeping and retained_targets(service.spec, [volume]):
+            return (
+                f"volume {volume.name!r} is in use by service {service.name!r}, which is "
+                "sleeping; stop or remove the service first"
+            )
     matcher = VolumeMatcher(volume.name)
     users = [
         task
-        for service in _owners(view, volume)
+        for service in owners
         for task in view.tasks_of_service(service.id)
         if task.is_wanted and (task.node_id is None or _mounts(view, task, volume, matcher))
     ]
