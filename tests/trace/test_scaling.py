@@ -7,6 +7,7 @@ import pytest
 from skep.cli.errors import Exit
 from skep.domain.base import replace
 from skep.domain.messages.control import RemoveRequest
+from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.rows.objects import Revision, Volume, revision_id
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -235,3 +236,21 @@ def test_anonymous_volume_of_sleeping_service_is_in_use(stage: Stage) -> None:
         remove_volume(tx, request)
     tx.update(replace(stage.service("db"), is_stopped=True))
     remove_volume(tx, request)
+
+
+@pytest.mark.parametrize(
+    ("stored", "sent", "result"),
+    [
+        ("", "process:latest", ""),
+        ("box", "box:latest", "box"),
+        ("docker.io/library/box:1", "box:1", "docker.io/library/box:1"),
+        ("box", "box:2", "box:2"),
+    ],
+)
+def test_docker_cli_normalizing_the_image_is_not_a_release(
+    stored: str, sent: str, result: str
+) -> None:
+    current = spec(image=stored)
+    body = service_to_docker(replace(current, replicas=7))
+    body["TaskTemplate"]["ContainerSpec"]["Image"] = sent
+    assert service_from_docker(body, current).task == spec(image=result).task

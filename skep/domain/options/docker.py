@@ -26,7 +26,7 @@ from skep.domain.options.option import (
 from skep.domain.options.privileges import from_privileges, to_privileges
 from skep.domain.options.service import SERVICE
 from skep.domain.options.types import amount, number
-from skep.domain.spec.imagename import with_digest
+from skep.domain.spec.imagename import is_same_reference, with_digest
 from skep.domain.spec.modes import REPLICAS_LIMIT
 from skep.domain.spec.service import (
     DOCKER,
@@ -295,6 +295,9 @@ def _apply_update(
     base = _extract_network_mode(_read(_filter_for_api(api, service_to_docker(current))))
     if not has_count and new.mode is base.mode:
         new = replace(new, replicas=base.replicas, max_concurrent=base.max_concurrent)
+    # The Docker CLI normalizes the reference even when it only scales the service.
+    if is_same_reference(new.task.run.image, base.task.run.image):
+        new = with_value(new, "task.run.image", base.task.run.image)
     spec: ServiceSpec = _merge(new, base, current)
     for fields in _COUPLED_FIELDS:
         if any(value_at(new, field) != value_at(base, field) for field in fields):

@@ -136,6 +136,14 @@ def select_credentials(names: Iterable[str], server: str, stack: str) -> str | N
     return max(candidates)[-1] if candidates else None
 
 
+def is_same_reference(first: str, second: str) -> bool:
+    """Return whether two references are equivalent, such as "nginx" and "nginx:latest"."""
+    try:
+        return parse_image(first) == parse_image(second)
+    except Rejected:
+        return first == second
+
+
 def with_digest(text: str, digest: str) -> str:
     """Add a known digest to a reference as Docker does: "nginx" becomes "nginx:latest@sha256:...".
 
