@@ -7,26 +7,31 @@ switch to if the task runs as root, which is the default in a local cluster that
 
 import base64
 import codecs
+import contextlib
 import http.client
 import os
+import socket
+import ssl
 import sys
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 
-def _connect(url: SplitResult) -> http.client.HTTPConnection:
-    host = url.hostname or ""
-    if url.scheme == "https":
-        return http.client.HTTPSConnection(host, url.port or 443)
+def _open_socket(host: str, port: int) -> socket.socket:
     # In the relay data plane, a task listens on a dedicated address instead of the loopback one.
     if host == "localhost" and (address := os.environ.get("SKEP_TASK_ADDRESS")):
-        connection = http.client.HTTPConnection(address, url.port or 80)
-        try:
-            connection.connect()
-        except ConnectionRefusedError:
-            pass
-        else:
-            return connection
-    return http.client.HTTPConnection(host, url.port or 80)
+        with contextlib.suppress(ConnectionRefusedError):
+            return socket.create_connection((address, port))
+    return socket.create_connection((host, port))
+
+
+def _connect(url: SplitResult) -> http.client.HTTPConnection:
+    host, is_https = url.hostname or "", url.scheme == "https"
+    connection = http.client.HTTPConnection(host, url.port or (443 if is_https else 80))
+    connection.sock = _open_socket(host, connection.port)
+    if is_https:
+        context = ssl.create_default_context()
+        connection.sock = context.wrap_socket(connection.sock, server_hostname=host)
+    return connection
 
 
 def main() -> None:

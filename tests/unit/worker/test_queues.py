@@ -52,3 +52,17 @@ def test_url_is_never_fetched_as_root() -> None:
         with server.accept()[0]:
             status = Path(f"/proc/{process.pid}/status").read_text()
     assert "Uid:" + f"\t{FETCH_UID}" * 4 in status
+
+
+@pytest.mark.parametrize(("scheme", "first_byte"), [("http", b"G"), ("https", b"\x16")])
+def test_localhost_is_the_address_of_the_task(scheme: str, first_byte: bytes) -> None:
+    command = (sys.executable, "-I", "-S", fetch.__file__, str(FETCH_UID))
+    env = {"SKEP_TASK_ADDRESS": "127.0.0.2"}
+    with (
+        socket.create_server(("127.0.0.2", 0)) as server,
+        subprocess.Popen(command, stdin=subprocess.PIPE, text=True, env=env) as process,
+    ):
+        server.settimeout(30)
+        print(f"{scheme}://localhost:{server.getsockname()[1]}", file=process.stdin, flush=True)
+        with server.accept()[0] as connection:
+            assert connection.recv(1) == first_byte
