@@ -27,6 +27,7 @@ from skep.client.execution import ExecResult, Execution
 from skep.client.forwarding import Connection
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.control import (
+    SPEC_LEVEL,
     AbortServiceRequest,
     AcceptDuplicateRequest,
     CreateNetworkRequest,
@@ -490,6 +491,7 @@ class Services(ResourceClient):
             spec=spec,
             version=version,
             resolve_image=resolve_image,
+            spec_level=SPEC_LEVEL,
         )
         await check_spec_support(self._caller, [spec])
         return await self._caller.call("UpdateService", request, Service)

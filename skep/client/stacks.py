@@ -29,6 +29,7 @@ from skep.client.wait import StackWaiter
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, Struct, pairs, replace
 from skep.domain.messages.control import (
+    SPEC_LEVEL,
     DeployStackRequest,
     DeployStackResponse,
     GetClusterRequest,
@@ -203,6 +204,7 @@ class Stacks(StackLifecycle):
             message=message,
             git_commit=git_commit,
             is_dirty=is_dirty,
+            spec_level=SPEC_LEVEL,
         )
         if keep_images or promotion is not None:
             # A rejected deploy must not leave configs and secrets behind.
@@ -541,6 +543,7 @@ class Stacks(StackLifecycle):
             preview=preview,
             keep_images=keep_images,
             promotion=promotion,
+            spec_level=SPEC_LEVEL,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
         return await self._plan(request)
@@ -655,6 +658,7 @@ class Stacks(StackLifecycle):
                     reject_downgrade=not force,
                     rollback_to=revision,
                     message=message,
+                    spec_level=SPEC_LEVEL,
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
         numbers = ", ".join(str(row.number) for row in revisions) or "none"

@@ -31,6 +31,8 @@ STACK_FILE_LIMIT_BYTES = 1024 * 1024
 SPEC_LIMIT_BYTES = 256 * 1024
 ENVIRONMENT_LIMIT_BYTES = 128 * 1024
 LABEL_LIMIT = 64
+SPEC_LEVEL = 2
+"""Identifies the service settings that this release knows. Skep 0.2.0 has level 1."""
 
 
 class GetRequest(Struct, frozen=True, kw_only=True):
@@ -236,6 +238,8 @@ class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
     version: int | None = None
     resolve_image: ResolveImage = ResolveImage.CHANGED
     stack: str = ""
+    spec_level: int = 1
+    """Set to 2 to allow removing settings that Skep 0.2.0 does not know, such as `autoscale`."""
 
 
 class PromoteServiceRequest(Struct, frozen=True, kw_only=True):
@@ -556,6 +560,8 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """If set and `spec` has no services, the stack keeps its current configuration."""
     is_partial: bool = False
     """`spec` contains only the services to deploy. The stack's other services are not changed."""
+    spec_level: int = 1
+    """See `UpdateServiceRequest`."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from skep.client.errors import (
 )
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import (
+    SPEC_LEVEL,
     CreateServiceRequest,
     DeployStackRequest,
     DeployStackResponse,
@@ -255,7 +256,11 @@ class Operator:
 
     async def _update(self, caller: Caller, spec: ServiceSpec, version: int | None = None) -> None:
         request = UpdateServiceRequest(
-            request_id=caller.ids.new_id(), ref=spec.name, spec=spec, version=version
+            request_id=caller.ids.new_id(),
+            ref=spec.name,
+            spec=spec,
+            version=version,
+            spec_level=SPEC_LEVEL,
         )
         try:
             service = await self._call_until_definite(caller, "UpdateService", request, Service)
@@ -382,6 +387,7 @@ class Operator:
             request_id=caller.ids.new_id(),
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
+            spec_level=SPEC_LEVEL,
         )
         response = await self._call_until_definite(
             caller, "DeployStack", request, DeployStackResponse

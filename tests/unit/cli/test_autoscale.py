@@ -5,9 +5,14 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.control import UpdateServiceRequest
+from skep.domain.messages.control import (
+    DeployStackRequest,
+    DeployStackResponse,
+    UpdateServiceRequest,
+)
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.rows.objects import Service, Volume
+from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected, Retryable
 from skep.explain.transitions import describe_service
 from skep.manager.autoscaler import actor
@@ -351,3 +356,14 @@ def test_update_of_count_fails_if_superseded(shell: Shell, queue: Queue) -> None
     shell.cluster.agents.script(NAME, Hold(), slot=2)
     assert shell.skep(f"service update --replicas 2 {NAME}") == 5
     assert "scaled to 1 in the meantime" in shell.err
+
+
+def test_old_client_cannot_drop_the_settings(shell: Shell) -> None:
+    succeed(shell, f"deploy {file(shell)}")
+    spec = replace(shell.cluster.service(NAME).spec, autoscale=None, replicas=2)
+    update = UpdateServiceRequest(request_id="update", ref=NAME, spec=spec)
+    deploy = DeployStackRequest(request_id="deploy", spec=StackSpec(name="shop", services=(spec,)))
+    with pytest.raises(CallError, match="would remove its x-autoscale"):
+        shell.cluster.call("UpdateService", update, Service)
+    with pytest.raises(CallError, match="would remove its x-autoscale"):
+        shell.cluster.call("DeployStack", deploy, DeployStackResponse)
