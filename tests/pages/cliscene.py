@@ -10,6 +10,7 @@ from tests.support.testmachines import HOST_ADDRESS, LOGIN, PRIVATE_PORT
 DEMO = "name: demo\nservices: {web: {image: 'nginx:1.27'}}\n"
 SHOP = "name: shop\nservices: {web: {image: 'nginx:1.27'}}\nvolumes: {data: }\n"
 UP = "skep up --plane kernel --engine docker"
+RELEASE = "skep service update demo_web --update-strategy canary --canary-share 50 --env-add"
 PASSPHRASE = KeyInput("assphrase", "correct horse\n")
 
 USER = Scene(
@@ -41,6 +42,9 @@ USER = Scene(
             sed -i 's/nginx:1.27/nginx:1.29/' shop.yaml
             skep deploy -c shop.yaml
         """,
+        "skep service promote *": f"{RELEASE} VERSION=2",
+        "skep service abort *": f"{RELEASE} VERSION=3",
+        "skep service restart *": "skep service update demo_web --update-strategy rolling",
         "skep stack rm --volumes shop": "skep deploy -c shop.yaml",
         "skep service create --name shop *": """
             skep network create front

@@ -72,6 +72,7 @@ ONE_MACHINE = {
             "password.txt": "not so secret",
             "site.conf": "server { listen 80; location / { return 200 site; } }",
         },
+        names={"update NODE": "update w1"},
         has_independent_stacks=True,
     ),
     "updates.md": Scene(
