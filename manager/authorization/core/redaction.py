@@ -214,7 +214,10 @@ def _hide_service(service: Service) -> Service:
         job = replace(job, runs=runs)
     if (status := service.autoscale) is not None:
         status = replace(status, missing_data=_hide_text(status.missing_data))
-        service = replace(service, autoscale=status)
+        service = replace(service, autoscale=replace(status, limit=_hide_text(status.limit)))
+    if (sleep := service.sleep) is not None:
+        sleep = replace(sleep, wake_blocker=_hide_text(sleep.wake_blocker))
+        service = replace(service, sleep=sleep)
     if (one_off := service.one_off) is not None:
         service = replace(service, one_off=replace(one_off, failure=_hide_text(one_off.failure)))
     return replace(service, update=update, job=job)

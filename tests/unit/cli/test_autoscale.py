@@ -11,7 +11,9 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
+from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.sleep import SleepStatus
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected, Retryable
 from skep.explain.transitions import describe_service
@@ -367,3 +369,15 @@ def test_old_client_cannot_drop_the_settings(shell: Shell) -> None:
         shell.cluster.call("UpdateService", update, Service)
     with pytest.raises(CallError, match="would remove its x-autoscale"):
         shell.cluster.call("DeployStack", deploy, DeployStackResponse)
+
+
+def test_scaling_errors_are_hidden_from_other_deployers(shell: Shell) -> None:
+    add_deployer(shell, "bert", "bank")
+    succeed(shell, f"deploy {file(shell)}")
+    cluster = shell.cluster
+    cluster.freeze()
+    autoscale, sleep = AutoscaleStatus(limit="private"), SleepStatus(wake_blocker="private")
+    cluster.put(cluster.service(NAME), autoscale=autoscale, sleep=sleep)
+    assert succeed(shell, f"service inspect {NAME}").count('"private"') == 2
+    cluster.act_as("bert")
+    assert '"private"' not in succeed(shell, f"service inspect {NAME}")
