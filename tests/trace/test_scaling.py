@@ -78,6 +78,8 @@ def test_rollback_skips_scaling_revision_of_previous_release(stage: Stage) -> No
         tx.create(Revision(id=id_, service_id=service.id, number=3, spec=scaled, task_revision=2))
 
     stage.store.commit(scale_with_revision)
+    previous = service_object(stage.store.tables, stage.service())["PreviousSpec"]
+    assert previous["TaskTemplate"]["ContainerSpec"]["Image"] == "good"
     assert stage.roll_back("web").spec == spec(image="good", replicas=4)
 
 
