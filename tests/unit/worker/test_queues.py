@@ -48,6 +48,7 @@ def test_url_is_never_fetched_as_root() -> None:
         socket.create_server(("127.0.0.1", 0)) as server,
         subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as process,
     ):
+        server.settimeout(30)
         print(f"http://127.0.0.1:{server.getsockname()[1]}", file=process.stdin, flush=True)
         with server.accept()[0]:
             status = Path(f"/proc/{process.pid}/status").read_text()
