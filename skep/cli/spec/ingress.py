@@ -28,8 +28,8 @@ CONTAINER_ROUTER_DIR = "/run/skep-router"
 # Time for in-flight requests to finish when the router is replaced.
 GRACE_NS = 15 * SECOND_NS
 # Service metrics cost about 7% of the router's throughput, and Traefik cannot limit them to the
-# services in a canary release. These settings of Go's garbage collector recover that, at the cost
-# of memory under load. See docs/history.md.
+# services in a canary release. These settings of Go's garbage collector recover some of it, at
+# the cost of memory under load. See docs/history.md.
 GO_SETTINGS = (("GODEBUG", "gcshrinkstackoff=1"), ("GOGC", "200"))
 
 
