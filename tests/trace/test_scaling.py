@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from skep.cli.errors import Exit
@@ -79,7 +80,7 @@ def test_rollback_skips_scaling_revision_of_previous_release(stage: Stage) -> No
 
     stage.store.commit(scale_with_revision)
     previous = service_object(stage.store.tables, stage.service())["PreviousSpec"]
-    assert previous["TaskTemplate"]["ContainerSpec"]["Image"] == "good"
+    assert msgspec.json.decode(previous)["TaskTemplate"]["ContainerSpec"]["Image"] == "good"
     assert stage.roll_back("web").spec == spec(image="good", replicas=4)
 
 
