@@ -19,8 +19,8 @@ from skep.domain.base import ServiceId, replace
 from skep.domain.rows.objects import Service
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.manager.autoscaler.core.decisions import Decider
-from skep.manager.autoscaler.core.recommender import PERIOD_S, Metric, Sample
+from skep.manager.controllers.autoscaler.core.decisions import Decider
+from skep.manager.controllers.autoscaler.core.recommender import PERIOD_S, Metric, Sample
 
 CAPACITY, TARGET, BASE = 100.0, 70.0, 200.0
 NOISE = 0.08

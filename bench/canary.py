@@ -19,7 +19,7 @@ from bench.report import Effort, Row, at_most, run
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.history import STEP_S, HistoryOf
 from skep.domain.rows.canary import CanaryPhase
-from skep.manager.analysis.core.judge import Action
+from skep.manager.controllers.analysis.core.judge import Action
 from tests.support.canary_model import AUTOMATIC, Outcome, Workload, simulate_release
 from tests.support.local_cluster import eventually
 from tests.traffic.judged import Shop, steady_load

@@ -35,11 +35,11 @@ from skep.domain.messages.history import (
     SampleBatch,
     Subject,
 )
-from skep.manager.leader.client import LeaderClient
-from skep.manager.store.store import Store
-from skep.manager.timeseries.adapters.database import ThreadedDatabase
-from skep.manager.timeseries.core.retention import HOUR_S
-from skep.manager.timeseries.service import GET, PERIOD_S, REPORT, TimeSeriesService
+from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.cluster.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.cluster.timeseries.core.retention import HOUR_S
+from skep.manager.cluster.timeseries.service import GET, PERIOD_S, REPORT, TimeSeriesService
+from skep.manager.database.store.store import Store
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, Monotonic, WallNs, real_env

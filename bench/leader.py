@@ -25,13 +25,13 @@ from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Cluster, Task
 from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.allocator.actor import Allocator
-from skep.manager.control.core.services import create_service
-from skep.manager.orchestrator.actor import Orchestrator, Reaper
-from skep.manager.raft.core.members import sorted_members
-from skep.manager.raft.core.model import Settings
-from skep.manager.reconciler.loop import key_queue
-from skep.manager.scheduler.actor import Scheduler
+from skep.manager.api.control.core.services import create_service
+from skep.manager.database.raft.core.members import sorted_members
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.reconciler.loop import key_queue
+from skep.manager.orchestration.allocator.actor import Allocator
+from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
+from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Env, real_env
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from skep.manager.raft.core.codec import FRAME_LIMIT_BYTES
-from skep.manager.raft.core.members import Member, Members, sorted_members
-from skep.manager.raft.core.model import Settings
-from skep.manager.raft.node import RaftNode
-from skep.manager.store.store import Store
+from skep.manager.database.raft.core.codec import FRAME_LIMIT_BYTES
+from skep.manager.database.raft.core.members import Member, Members, sorted_members
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.raft.node import RaftNode
+from skep.manager.database.store.store import Store
 from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk

@@ -25,10 +25,10 @@ from bench.report import Effort, Row, at_most, percentile, run, spread
 from skep.domain.base import ServiceId
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.manager.raft.core.members import Member, Members
-from skep.manager.raft.core.model import Settings
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import Store
+from skep.manager.database.raft.core.members import Member, Members
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
 
 OBJECTS = 50_000
 OBJECT_BYTES = 1_000

@@ -38,24 +38,24 @@ from skep.errors import Fatal, Rejected
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.privatekey import decrypt_private_key, protect_private_key, serve_key
 from skep.identity.adapters.tls import browser_context
-from skep.manager.adapters import metrics, unlocking
-from skep.manager.adapters.authority import read_bootstrap_ca, watch_ca
-from skep.manager.adapters.metrics import database_bytes
-from skep.manager.adapters.renewal import run_certificate_renewal
-from skep.manager.certificates.adapters.authority import AcmeAuthority
-from skep.manager.dockerapi.adapters.http import HttpServer
-from skep.manager.dockerapi.adapters.registry import attempt_login
-from skep.manager.dockerapi.adapters.tls import ServerCertificate
-from skep.manager.identity.permissions import SERVICES
-from skep.manager.leader.bootstrap import ManagerConfig
-from skep.manager.raft.core.guard import LogBroken
-from skep.manager.raft.core.members import Member, Members, sorted_members
-from skep.manager.raft.core.model import DiskFailed, RemovedFromCluster
-from skep.manager.raft.replica import StateFailed
-from skep.manager.raft.storage.keystore import KeyStore
+from skep.manager.api.dockerapi.adapters.http import HttpServer
+from skep.manager.api.dockerapi.adapters.registry import attempt_login
+from skep.manager.api.dockerapi.adapters.tls import ServerCertificate
+from skep.manager.api.webui.adapters.listener import CustomCertificates, WebUiListener
+from skep.manager.cluster.certificates.adapters.authority import AcmeAuthority
+from skep.manager.cluster.leader.bootstrap import ManagerConfig
+from skep.manager.cluster.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.database.raft.core.guard import LogBroken
+from skep.manager.database.raft.core.members import Member, Members, sorted_members
+from skep.manager.database.raft.core.model import DiskFailed, RemovedFromCluster
+from skep.manager.database.raft.replica import StateFailed
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.orchestration.identity.permissions import SERVICES
+from skep.manager.server.adapters import metrics, unlocking
+from skep.manager.server.adapters.authority import read_bootstrap_ca, watch_ca
+from skep.manager.server.adapters.metrics import database_bytes
+from skep.manager.server.adapters.renewal import run_certificate_renewal
 from skep.manager.server.node import ManagerNode
-from skep.manager.timeseries.adapters.database import ThreadedDatabase
-from skep.manager.webui.adapters.listener import CustomCertificates, WebUiListener
 from skep.rpc.datagrams import UdpSockets
 from skep.rpc.eventloop import read_all_events
 from skep.rpc.server import MESSAGE_LIMIT_BYTES

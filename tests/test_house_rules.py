@@ -141,11 +141,11 @@ def test_violations_are_detected() -> None:
     ("path", "allowed"),
     [
         ("skep/runtime/env.py", True),
-        ("manager/raft/adapters/tcp.py", True),
+        ("manager/database/raft/adapters/tcp.py", True),
         ("netproxy/main.py", True),
         ("skep/cli/commands/ps.py", True),
         ("skep/domain/env.py", False),
-        ("manager/scheduler/core.py", False),
+        ("manager/orchestration/scheduler/core.py", False),
     ],
 )
 def test_files_allowed_to_do_io(path: str, *, allowed: bool) -> None:

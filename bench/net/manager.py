@@ -34,9 +34,9 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.identity.adapters.credentials import Credentials
-from skep.manager.endpoints.service import METHOD, EndpointServer
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.endpoints.service import METHOD, EndpointServer
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Service as Calls

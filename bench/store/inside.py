@@ -19,9 +19,9 @@ from bench.store.load import Load
 from skep.domain.base import ConfigId
 from skep.domain.rows.objects import Config
 from skep.domain.spec.storage import ConfigSpec
-from skep.manager.raft.core.model import Settings
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import Store
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
 
 SETTLING_S = 1.0
 PER_TRANSACTION = 200

@@ -11,9 +11,9 @@ import logging
 from collections.abc import Callable, Hashable
 
 from skep.domain.rows.objects import UnlockKey
-from skep.manager.raft.storage.keystore import KeyStore
-from skep.manager.reconciler.loop import key_queue
-from skep.manager.store.store import Store
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.database.reconciler.loop import key_queue
+from skep.manager.database.store.store import Store
 from skep.runtime.actor import Actor
 from skep.runtime.env import Env
 

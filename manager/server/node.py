@@ -16,45 +16,45 @@ from skep.domain.messages.calls import METHOD as CALLS
 from skep.domain.messages.calls import ResponseBatch
 from skep.errors import CallError, Code
 from skep.identity.certificates import read_caller
-from skep.manager.control import watch
-from skep.manager.control.audit import AuditLog
-from skep.manager.control.backups import Backups
-from skep.manager.control.identity import IdentityService
-from skep.manager.control.login_links import LoginLinks
-from skep.manager.control.managers import Managers, Sizes
-from skep.manager.control.service import Control
-from skep.manager.control.watch import Watches
-from skep.manager.diagnose.service import DiagnoseHandler
-from skep.manager.dockerapi.context import ReadBarrier, create_context
-from skep.manager.dockerapi.service import DockerApiRouter
-from skep.manager.endpoints import service as endpoints
-from skep.manager.endpoints.service import EndpointServer
-from skep.manager.identity.authorizer import Authorizer
-from skep.manager.identity.meter import UserMeter
-from skep.manager.leader.bootstrap import ManagerConfig
-from skep.manager.leader.components import LeaderComponents
-from skep.manager.leader.status import StatusReporter
-from skep.manager.logs.service import LogBroker
-from skep.manager.nodeproxy.attach import AttachProxy
-from skep.manager.nodeproxy.exec import ExecProxy
-from skep.manager.nodeproxy.forward import ForwardProxy
-from skep.manager.nodeproxy.images import ImageHandlers, PushProxy
-from skep.manager.nodeproxy.task_ops import TaskOperations
-from skep.manager.nodeproxy.upgrades import UpgradeProxy
-from skep.manager.nodeproxy.volumes import VolumeOperations
-from skep.manager.preflight.service import Preflight
-from skep.manager.raft.core.model import Settings
-from skep.manager.raft.node import RaftNode
-from skep.manager.raft.storage.keystore import KeyStore
-from skep.manager.rpc.calls import CallStream
-from skep.manager.rpc.shared import WithStreams
+from skep.manager.api.control import watch
+from skep.manager.api.control.audit import AuditLog
+from skep.manager.api.control.backups import Backups
+from skep.manager.api.control.identity import IdentityService
+from skep.manager.api.control.login_links import LoginLinks
+from skep.manager.api.control.managers import Managers, Sizes
+from skep.manager.api.control.service import Control
+from skep.manager.api.control.watch import Watches
+from skep.manager.api.diagnose.service import DiagnoseHandler
+from skep.manager.api.dockerapi.context import ReadBarrier, create_context
+from skep.manager.api.dockerapi.service import DockerApiRouter
+from skep.manager.api.logs.service import LogBroker
+from skep.manager.api.preflight.service import Preflight
+from skep.manager.api.webui.context import WebUiContext
+from skep.manager.cluster.leader.bootstrap import ManagerConfig
+from skep.manager.cluster.leader.components import LeaderComponents
+from skep.manager.cluster.leader.status import StatusReporter
+from skep.manager.cluster.nodeproxy.attach import AttachProxy
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.forward import ForwardProxy
+from skep.manager.cluster.nodeproxy.images import ImageHandlers, PushProxy
+from skep.manager.cluster.nodeproxy.task_ops import TaskOperations
+from skep.manager.cluster.nodeproxy.upgrades import UpgradeProxy
+from skep.manager.cluster.nodeproxy.volumes import VolumeOperations
+from skep.manager.cluster.timeseries.core.retention import TimeSeriesStorage
+from skep.manager.cluster.timeseries.service import TimeSeriesService
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.raft.node import RaftNode
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.database.rpc.calls import CallStream
+from skep.manager.database.rpc.shared import WithStreams
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.endpoints import service as endpoints
+from skep.manager.orchestration.endpoints.service import EndpointServer
+from skep.manager.orchestration.identity.authorizer import Authorizer
+from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.server.autolock import Autolock, no_identity
 from skep.manager.server.optional import list_optional_children
 from skep.manager.server.tables import TableHandler
-from skep.manager.store.store import Store
-from skep.manager.timeseries.core.retention import TimeSeriesStorage
-from skep.manager.timeseries.service import TimeSeriesService
-from skep.manager.webui.context import WebUiContext
 from skep.runtime.env import DatagramSocket, Env, Listener, Service, Stream, Transport
 from skep.runtime.supervisor import Child, Supervisor
 

@@ -14,10 +14,10 @@ from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery, RecoveryPhase
 from skep.domain.rows.restores import Restore
-from skep.manager.nodeproxy.exec import ExecProxy
-from skep.manager.reconciler.loop import key_queue
-from skep.manager.reconciler.on_demand import RowFilters, when_row_exists
-from skep.manager.services.oneoffs import is_queue_watcher
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.database.reconciler.loop import key_queue
+from skep.manager.database.reconciler.on_demand import RowFilters, when_row_exists
+from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.runtime.actor import Actor, Mailbox
 from skep.runtime.supervisor import Child
 
@@ -59,20 +59,20 @@ def _is_recovering(recovery: Recovery) -> bool:
 
 
 def _create_relay_selector(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.relay.actor import RelaySelector
+    from skep.manager.controllers.relay.actor import RelaySelector
 
     return RelaySelector(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_canary_judge(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.analysis.actor import CanaryJudge
+    from skep.manager.controllers.analysis.actor import CanaryJudge
 
     return CanaryJudge(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.notifications.actor import Notifier
-    from skep.manager.notifications.adapters.sender import send
+    from skep.manager.controllers.notifications.actor import Notifier
+    from skep.manager.controllers.notifications.adapters.sender import send
 
     return Notifier(execs.env, keys, execs.store, term, leader=execs.leader, send=send)
 
@@ -82,31 +82,31 @@ def _needs_autoscaler(service: Service) -> bool:
 
 
 def _create_autoscaler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.autoscaler.actor import Autoscaler
+    from skep.manager.controllers.autoscaler.actor import Autoscaler
 
     return Autoscaler(execs, keys, term)
 
 
 def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.sleep.actor import SleepController
+    from skep.manager.controllers.sleep.actor import SleepController
 
     return SleepController(execs, keys, term)
 
 
 def _create_mover(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.moves.actor import VolumeMover
+    from skep.manager.operations.moves.actor import VolumeMover
 
     return VolumeMover(keys, execs, term)
 
 
 def _create_reboot_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.reboots.actor import RebootDriver
+    from skep.manager.operations.reboots.actor import RebootDriver
 
     return RebootDriver(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_rebalancer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.rebalance.actor import Rebalancer
+    from skep.manager.operations.rebalance.actor import Rebalancer
 
     def silent_ns(task: Task) -> int | None:
         dispatcher = execs.leader.dispatcher
@@ -116,21 +116,21 @@ def _create_rebalancer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
 
 
 def _create_restorer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.restores.actor import RestoreReconciler
+    from skep.manager.operations.restores.actor import RestoreReconciler
 
     return RestoreReconciler(execs.env, keys, execs.store, term, execs)
 
 
 def _create_recovery_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.recovery.actor import RecoveryDriver
+    from skep.manager.operations.recovery.actor import RecoveryDriver
 
     return RecoveryDriver(execs, keys, term)
 
 
 def _create_backup_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.backups.actor import BackupScheduler
-    from skep.manager.backups.adapters.backend import ResticBackend
-    from skep.manager.backups.context import BackupContext
+    from skep.manager.operations.backups.actor import BackupScheduler
+    from skep.manager.operations.backups.adapters.backend import ResticBackend
+    from skep.manager.operations.backups.context import BackupContext
 
     backend, node_id = ResticBackend(execs), execs.leader.node_id
     context = BackupContext(execs.env, execs.store, term, backend, execs.cluster_id, node_id)

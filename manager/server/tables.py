@@ -14,7 +14,7 @@ from skep.domain.messages.tables import ShowRequest, ShowResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task
 from skep.errors import CallError, Code
-from skep.manager.store.store import Store
+from skep.manager.database.store.store import Store
 from skep.runtime.env import CallHandler, Env
 from skep.runtime.env import Service as Served
 
@@ -88,7 +88,7 @@ class TableHandler:
         # Imported lazily, because most managers never need it.
         from skep.client.errors import ClientError, to_call
         from skep.listing.reads import READS
-        from skep.manager.webui.client import connect
+        from skep.manager.api.webui.client import connect
 
         read = READS.get(request.command)
         if read is None:

@@ -4,11 +4,11 @@ To add a user-facing method such as RestartTask:
 
 1. Add a row here. Define the messages as structs in `skep.domain`, and run `make api` to
    regenerate proto/skep/v1 for clients in other languages.
-2. Declare who can call it in `skep.manager.identity.permissions`. A write must also declare its
-   target in `skep.manager.authorization.core.targets`.
-3. Implement it. A write is a function such as `restart_task` in skep/manager/control/core/,
-   registered in `skep.manager.control.service`. A read is a method in
-   `skep.manager.control.reads`.
+2. Declare who can call it in `skep.manager.orchestration.identity.permissions`. A write must also
+   declare its target in `skep.manager.workloads.authorization.core.targets`.
+3. Implement it. A write is a function such as `restart_task` in skep/manager/api/control/core/,
+   registered in `skep.manager.api.control.service`. A read is a method in
+   `skep.manager.api.control.reads`.
 4. Expose it in the clients (`skep.client.objects` and `skep.client.sync`) and in the CLI
    (skep/cli/parser/ and skep/cli/commands/).
 

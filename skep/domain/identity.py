@@ -2,7 +2,7 @@
 
 A certificate carries one identity as a SPIFFE URI (https://spiffe.io),
 `spiffe://CLUSTER/ROLE/NAME`. The role limits which calls the holder may make; see
-`skep.manager.identity.permissions`.
+`skep.manager.orchestration.identity.permissions`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from skep.domain.identity import Identity, Role
 from skep.domain.rows.authority import Authority
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import write_identity
-from skep.manager.adapters.authority import read_bootstrap_ca, write_bootstrap_ca
+from skep.manager.server.adapters.authority import read_bootstrap_ca, write_bootstrap_ca
 from skep.runtime.env import Ids
 
 ADMIN = "admin"

@@ -11,9 +11,9 @@ from pathlib import Path
 from random import SystemRandom
 
 from skep.errors import ErrorKind, OperationError, Rejected
-from skep.manager.raft.offline import bootstrap
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import snapshot_chunks
+from skep.manager.database.raft.offline import bootstrap
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.snapshot import snapshot_chunks
 from skep.runtime.disk import RealDisk
 
 

@@ -41,9 +41,13 @@ from skep.machine.managerdisk import write_initial_database
 from skep.machine.preflight.checks import Warn, check_init, check_join
 from skep.machine.preflight.local import NodePlan
 from skep.machine.target import JoinTarget, connecting
-from skep.manager.adapters.authority import write_bootstrap_ca
-from skep.manager.identity.core.joining import node_id_of, raft_id_of, validate_node_name
-from skep.manager.recovery.core.database import ClusterBackup, build_database
+from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
+from skep.manager.orchestration.identity.core.joining import (
+    node_id_of,
+    raft_id_of,
+    validate_node_name,
+)
+from skep.manager.server.adapters.authority import write_bootstrap_ca
 from skep.nodesetup import host
 from skep.nodesetup.manager import write_manager
 from skep.runtime.env import RandomIds

@@ -16,9 +16,9 @@ from skep.domain.rows.backups import (
     BackupKind,
 )
 from skep.errors import ErrorKind, Fatal, OperationError, Rejected
-from skep.manager.backups.core.settings import derive_password
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import Loader
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.snapshot import Loader
+from skep.manager.operations.backups.core.settings import derive_password
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic, Snapshot
 

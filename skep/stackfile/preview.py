@@ -2,7 +2,7 @@
 
 A preview has a different stack name, which isolates most of its resources. This module rewrites the
 cluster-wide names and port numbers in its files. Managers isolate or reject everything else that
-reaches outside the stack; see `skep.manager.stacks.core.previews`.
+reaches outside the stack; see `skep.manager.workloads.stacks.core.previews`.
 """
 
 from __future__ import annotations

@@ -17,8 +17,8 @@ from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.listing.docker import ENCRYPTED_OPTION
-from skep.manager.dockerapi.core.networks import VNI_OPTION
-from skep.manager.dockerapi.core.requests import config_spec, network_spec, secret_spec
+from skep.manager.api.dockerapi.core.networks import VNI_OPTION
+from skep.manager.api.dockerapi.core.requests import config_spec, network_spec, secret_spec
 from skep.stackfile.networks import DEFAULT
 from skep.swarmimport.inventory import Row, Swarm
 from skep.swarmimport.services import (

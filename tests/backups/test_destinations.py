@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from skep.manager.backups.adapters import probes
+from skep.manager.operations.backups.adapters import probes
 from tests.backups.node import sftp_repository
 from tests.backups.test_nodes import PAGE, WAIT_S, back_up, deploy
 from tests.support.local_cluster import LocalCluster, eventually

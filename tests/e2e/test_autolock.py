@@ -14,7 +14,7 @@ import pytest
 from skep.client import ClientError
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import FileReference, SecretSpec
-from skep.manager.adapters import unlocking
+from skep.manager.server.adapters import unlocking
 from tests.support.local_cluster import LocalCluster, contents, eventually, local_cluster
 from tests.support.machines import Machine, machines
 

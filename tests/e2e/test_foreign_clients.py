@@ -12,7 +12,7 @@ import pytest
 
 from skep.api.methods import METHODS
 from skep.domain.identity import Role
-from skep.manager.identity.permissions import PERMISSIONS
+from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from tests.foreign import scenario
 from tests.support.local_cluster import ROOT, eventually, local_cluster
 

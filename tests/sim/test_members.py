@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from skep.errors import Rejected
-from skep.manager.raft.core.model import NotLeader, ProposalUnknown
+from skep.manager.database.raft.core.model import NotLeader, ProposalUnknown
 from tests.sim.database.member_scenarios import (
     QuietCluster,
     a_voter_without_its_disk,

@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 
 from skep.errors import Rejected
-from skep.manager.raft.consensus.snapshots import Snapshots
-from skep.manager.raft.core.model import (
+from skep.manager.database.raft.consensus.snapshots import Snapshots
+from skep.manager.database.raft.core.model import (
     DiskNearlyFull,
     NotLeader,
     ProposalsFull,
     ProposalUnknown,
     Settings,
 )
-from skep.manager.raft.node import RaftNode
+from skep.manager.database.raft.node import RaftNode
 from tests.sim.ablations.database import DATABASE
 from tests.sim.database.raft import (
     SMALL,

@@ -8,7 +8,7 @@ from skep.client import connect
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.manager.dispatcher.core.liveness import SUSPICIOUS_S
+from skep.manager.orchestration.dispatcher.core.liveness import SUSPICIOUS_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World, simulate
 

@@ -8,9 +8,9 @@ from skep.api import codec
 from skep.domain.base import replace
 from skep.domain.messages.control import WatchEvent, WatchRequest
 from skep.domain.rows.nodes import Node
-from skep.manager.control import watch
-from skep.manager.raft.core.model import Settings
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control import watch
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.store.core.transaction import Transaction
 from skep.runtime.env import Env, Stream
 from tests.sim.database.leader_clients import LABEL, PAIR
 from tests.sim.database.raft import Member

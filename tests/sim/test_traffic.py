@@ -20,8 +20,8 @@ from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Attachment, Network, Service, Task, TaskStatus, Vip
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import NetworkSpec, NetworkUse, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.rows.objects import Service, Task
-from skep.manager.store.core.tables import View
+from skep.manager.database.store.core.tables import View
 
 
 def track_of(view: View, task: Task) -> int:

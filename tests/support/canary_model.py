@@ -21,7 +21,14 @@ from skep.domain.messages.livemetrics import BucketCounts
 from skep.domain.rows.analysis import CanaryAnalysis
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.spec.canary import BUCKET_SHARE, BUCKETS, CanaryPolicy, UpdateStrategy
-from skep.manager.analysis.core.judge import PERIOD_S, Action, Decision, Interval, decide, observe
+from skep.manager.controllers.analysis.core.judge import (
+    PERIOD_S,
+    Action,
+    Decision,
+    Interval,
+    decide,
+    observe,
+)
 
 STABLE, CANARY = 1, 2
 AUTOMATIC = CanaryPolicy(strategy=UpdateStrategy.CANARY)

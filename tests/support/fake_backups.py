@@ -12,9 +12,9 @@ from skep.domain.base import NodeId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.backups import Backup, RepositoryLocation
-from skep.manager.backups.context import SavedSnapshot
-from skep.manager.backups.core.runs import BackupFailed, RepositoryDamaged
-from skep.manager.backups.core.sources import RunningTask
+from skep.manager.operations.backups.context import SavedSnapshot
+from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
+from skep.manager.operations.backups.core.sources import RunningTask
 
 STEP_S = 0.5
 

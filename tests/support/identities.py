@@ -10,7 +10,7 @@ from skep.domain.base import ClusterId
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import Credentials, write_identity
-from skep.manager.adapters.authority import write_bootstrap_ca
+from skep.manager.server.adapters.authority import write_bootstrap_ca
 from skep.runtime.env import RandomIds
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from skep.manager.raft.core.members import Member, Members, sorted_members
+from skep.manager.database.raft.core.members import Member, Members, sorted_members
 
 
 def member(raft_id: int, address: str = "", *, is_voter: bool = True, journal: str = "") -> Member:

@@ -12,8 +12,8 @@ from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import TaskSpec
-from skep.manager.services.revisions import spec_of
-from skep.manager.store.core.tables import View
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.revisions import spec_of
 
 # Cached because the same subnets appear in thousands of states.
 _network = functools.lru_cache(1 << 12)(ipaddress.IPv4Network)

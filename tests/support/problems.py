@@ -7,7 +7,7 @@ import re
 from skep.domain.base import replace
 from skep.domain.rows.problems import Cause, Problem, ProblemCode, port_cause
 from skep.explain.state import problem_text
-from skep.manager.scheduler.core.filters import FILTERS
+from skep.manager.orchestration.scheduler.core.filters import FILTERS
 from skep.worker.engine.core import causes
 
 _SLOT = re.compile(r"[\w-]+\.\w+")

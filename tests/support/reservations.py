@@ -7,7 +7,7 @@ from collections.abc import Callable
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import Resources
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.tables import Tables
 from tests.support.networks import task_spec
 
 

@@ -12,9 +12,9 @@ from skep.domain.rows.backups import (
     RepositoryLocation,
 )
 from skep.domain.rows.objects import Volume
-from skep.manager.backups.core.settings import RECOVERY_KEY_BYTES, ensure_recovery_key
-from skep.manager.resources.core.find import find
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, ensure_recovery_key
+from skep.manager.workloads.resources.core.find import find
 
 NODE_ATTRIBUTES = ((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),)
 

@@ -21,13 +21,13 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
-from skep.manager.allocator.core.numbers import allocate_ports
-from skep.manager.dispatcher.core.assignments import SentAssignments
-from skep.manager.dispatcher.core.dependencies import Dependencies
-from skep.manager.orchestrator.core.reconcile import reconcile
-from skep.manager.orchestrator.core.snapshot import read_snapshot
-from skep.manager.scheduler.core import budget, volumes
-from skep.manager.stacks.core.stack_updates import RELEASES_LIMIT
+from skep.manager.orchestration.allocator.core.numbers import allocate_ports
+from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
+from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
+from skep.manager.orchestration.scheduler.core import budget, volumes
+from skep.manager.workloads.stacks.core.stack_updates import RELEASES_LIMIT
 from tests.support.effort import measured
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec

@@ -23,8 +23,8 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.errors import CallError
-from skep.manager.control.core.nodes import remove_node
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.nodes.core.nodes import remove_node
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.members import members, node_of, override, run_for, serving, set_status
 from tests.trace.support.stage import Stage, spec
 

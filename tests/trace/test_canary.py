@@ -20,11 +20,11 @@ from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, UpdateStrateg
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import HttpRoute, Placement, Port, Resources, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
-from skep.manager.control.core.canary import abort_service, promote_service
-from skep.manager.endpoints.core.projection import project_service
-from skep.manager.resources.core.quotas import count_of
-from skep.manager.services import canary
-from skep.manager.services.revisions import spec_of
+from skep.manager.api.control.core.canary import abort_service, promote_service
+from skep.manager.orchestration.endpoints.core.projection import project_service
+from skep.manager.orchestration.services import canary
+from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.workloads.resources.core.quotas import count_of
 from tests.trace.support.stage import Stage
 from tests.trace.test_holds import ORDER, finish, hold
 from tests.trace.test_partial_rollback import db

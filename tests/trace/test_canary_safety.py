@@ -12,10 +12,10 @@ from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, Up
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
-from skep.manager.adapters.metrics import canary_metrics, service_task_metrics
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.restore import build_restored_database
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.restore import build_restored_database
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.server.adapters.metrics import canary_metrics, service_task_metrics
 from tests.sim.cluster.routers import ROUTER
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_canary import (

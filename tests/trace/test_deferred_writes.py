@@ -19,14 +19,14 @@ from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.authorization.core import permissions, writes
-from skep.manager.control.core import stacks
-from skep.manager.resources.core import quotas
-from skep.manager.resources.core.stack_revisions import revisions_of
-from skep.manager.services import revisions
-from skep.manager.services.authors import act_for
-from skep.manager.stacks.core import stack_updates
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core import stacks
+from skep.manager.database.store.core.authors import act_for
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import revisions
+from skep.manager.workloads.authorization.core import permissions, writes
+from skep.manager.workloads.resources.core import quotas
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core import stack_updates
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, run_sync
 from tests.trace.test_partial_rollback import CRASHING, run, shop

@@ -7,7 +7,7 @@ from skep.domain.base import replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 

@@ -25,8 +25,8 @@ from skep.errors import CallError
 from skep.explain.jobs import diagnose, progress_text
 from skep.explain.services import DiagnosisInput, lines
 from skep.explain.state import status_line
-from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
-from skep.manager.resources.core.status import service_view
+from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
 

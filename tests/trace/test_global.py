@@ -27,8 +27,8 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.explain.state import problems, status_line
-from skep.manager.orchestrator.core.slots import is_running
-from skep.manager.resources.core.status import service_view
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage, status_of
 from tests.trace.support.stage import Behavior, Stage, spec
 

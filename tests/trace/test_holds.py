@@ -14,12 +14,12 @@ from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DisruptionBudget, FailureAction, UpdatePolicy
 from skep.errors import CallError
 from skep.explain.state import is_failing, status_line
-from skep.manager.control.core.lifecycle import start_stack, stop_stack
-from skep.manager.resources.core import holds
-from skep.manager.resources.core.find import find
-from skep.manager.resources.core.status import service_view
-from skep.manager.resources.core.volumes import remove_volume
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.resources.core.volumes import remove_volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, run_for, serving
 from tests.trace.support.stage import Stage

@@ -17,7 +17,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
 )
 from skep.explain.state import problems
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
 

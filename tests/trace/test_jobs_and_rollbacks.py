@@ -10,10 +10,10 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import RunState, Schedule
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
-from skep.manager.resources.core.status import service_view
-from skep.manager.services import revisions
-from skep.manager.services.runs import retry_job
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.runs import retry_job
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
 

@@ -12,7 +12,7 @@ from skep.domain.members import MEMBER_DRAIN_NS, drain_timeout_ns
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.states import TaskState
 from skep.domain.wire_text import STOPPED_MESSAGE
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status import service_view
 from skep.worker.core.final_status import KILLED_MESSAGE
 from tests.trace.support.stage import Stage, spec
 

@@ -17,14 +17,14 @@ from skep.domain.rows.objects import Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
-from skep.manager.control.core.lifecycle import stop_stack
-from skep.manager.control.core.nodes import delete_node
-from skep.manager.moves.core import steps
-from skep.manager.moves.core.api import move_volumes
-from skep.manager.resources.core.drains import list_drain_warnings
-from skep.manager.resources.core.find import find
-from skep.manager.resources.core.volumes import renew_volume
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core.lifecycle import stop_stack
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.moves.core import steps
+from skep.manager.operations.moves.core.api import move_volumes
+from skep.manager.workloads.nodes.core.nodes import delete_node
+from skep.manager.workloads.resources.core.drains import list_drain_warnings
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, serving
 from tests.trace.support.stage import Stage

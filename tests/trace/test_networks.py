@@ -27,9 +27,9 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError, Rejected
 from skep.explain.state import problems
-from skep.manager.reconciler.index import LiveIndex
-from skep.manager.resources.core.networks import network_views, update_network
-from skep.manager.resources.core.status import service_view
+from skep.manager.database.reconciler.index import LiveIndex
+from skep.manager.workloads.resources.core.networks import network_views, update_network
+from skep.manager.workloads.resources.core.status import service_view
 from tests.support.effort import measured
 from tests.trace.support.stage import Stage, spec
 
@@ -399,7 +399,7 @@ def test_subnet_can_be_added_to_network_with_explicit_subnet() -> None:
 
 
 def test_task_waits_for_service_vip(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("skep.manager.allocator.core.networks.RELAY_VIPS", 2)
+    monkeypatch.setattr("skep.manager.orchestration.allocator.core.networks.RELAY_VIPS", 2)
     stage = stage_with(net())
     stage.create(on("back"))
     stage.create(on("back", name="db"))

@@ -25,8 +25,8 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Rejected
-from skep.manager.allocator.core import slots
-from skep.manager.services.stopped import as_started, as_stopped
+from skep.manager.orchestration.allocator.core import slots
+from skep.manager.orchestration.services.stopped import as_started, as_stopped
 from tests.trace.support.stage import Stage, spec
 
 ATTRIBUTES = ((MEMBERS_ATTRIBUTE, "supported"), (SUBNETS_ATTRIBUTE, "8"))

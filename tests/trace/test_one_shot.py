@@ -14,7 +14,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import RestartPolicy, ServiceSpec, StackSpec
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_stack_order import after, commands, service, update

@@ -16,8 +16,8 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError
-from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
 

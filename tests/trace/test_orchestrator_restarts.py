@@ -9,7 +9,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode
 from skep.explain.state import status_line
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
 

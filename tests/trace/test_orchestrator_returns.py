@@ -7,7 +7,7 @@ from typing import Any
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, RestartPolicy, ServiceSpec
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
 

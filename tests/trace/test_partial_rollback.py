@@ -35,9 +35,9 @@ from skep.domain.stackstatus import evaluate
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
 from skep.explain.stacks import status_line
-from skep.manager.resources.core import files
-from skep.manager.resources.core.stack_revisions import revisions_of
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core import files
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Behavior, Stage
 from tests.trace.test_stack_order import after, commands, exists, job, service, update

@@ -36,10 +36,10 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.manager.rebalance.actor import Rebalancer
-from skep.manager.rebalance.core import api, steps
-from skep.manager.rebalance.core.planner import Planner
-from skep.manager.store.core.features import mark_upgraded
+from skep.manager.database.store.core.features import mark_upgraded
+from skep.manager.operations.rebalance.actor import Rebalancer
+from skep.manager.operations.rebalance.core import api, steps
+from skep.manager.operations.rebalance.core.planner import Planner
 from tests.trace.support.stage import ACTORS, Behavior, Stage, spec
 
 VOLUME = Mount(kind=MountKind.VOLUME, source="data", target="/data")

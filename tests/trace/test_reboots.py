@@ -31,12 +31,12 @@ from skep.domain.rows.reboots import (
 )
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
-from skep.manager.control.core.autolock import ROW_ID
-from skep.manager.dispatcher.core.nodes import directive_for, register
-from skep.manager.reboots.core import api, checks, steps
-from skep.manager.services.upgrades import acquire_lease
-from skep.manager.store.core.features import mark_upgraded
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.features import mark_upgraded
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.reboots.core import api, checks, steps
+from skep.manager.orchestration.dispatcher.core.nodes import directive_for, register
+from skep.manager.orchestration.upgrades import acquire_lease
+from skep.manager.workloads.resources.core.autolock import ROW_ID
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, serving
 from tests.trace.support.stage import Stage, spec

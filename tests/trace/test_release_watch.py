@@ -31,10 +31,10 @@ from skep.domain.spec.service import (
 from skep.domain.stackhistory import default_rollback_target, with_outcomes
 from skep.domain.wire_text import ENGINE_SHUTDOWN
 from skep.errors import Rejected
-from skep.manager.control.core.oneoffs import start_one_off
-from skep.manager.control.core.services import rollback_service
-from skep.manager.resources.core.checks import mark_removed
-from skep.manager.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
+from skep.manager.api.control.core.services import rollback_service
+from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
+from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace import test_deferred_writes as users
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage

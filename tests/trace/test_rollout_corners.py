@@ -23,9 +23,9 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.manager.control.core import stacks
-from skep.manager.orchestrator.core.slots import is_running
-from skep.manager.resources.core.status import service_view
+from skep.manager.api.control.core import stacks
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Behavior, Stage, run_sync, spec
 

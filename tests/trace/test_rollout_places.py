@@ -24,7 +24,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.events import running, status_of
 from tests.trace.support.stage import Stage, spec
 

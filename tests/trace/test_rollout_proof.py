@@ -17,7 +17,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.events import running, stage, status_of
 from tests.trace.support.stage import Behavior, Stage, spec
 

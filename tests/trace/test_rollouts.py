@@ -24,9 +24,9 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.errors import CallError
-from skep.manager.orchestrator.core.slots import is_running
-from skep.manager.orchestrator.core.snapshot import STOP_MARGIN_NS
-from skep.manager.resources.core.status import service_view
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.orchestration.orchestrator.core.snapshot import STOP_MARGIN_NS
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
 

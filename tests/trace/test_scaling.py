@@ -17,13 +17,13 @@ from skep.domain.spec.service import Port, UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.explain.storage import unmounted_volume_notes
-from skep.manager.dockerapi.core.services import service_object, spec_index
-from skep.manager.dockerapi.core.specs import current_spec
-from skep.manager.resources.core.replica_capacity import CapacitySearch
-from skep.manager.resources.core.scaling import apply_decision
-from skep.manager.resources.core.volumes import remove_volume
-from skep.manager.store.core.features import mark_upgraded
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.dockerapi.core.services import service_object, spec_index
+from skep.manager.api.dockerapi.core.specs import current_spec
+from skep.manager.database.store.core.features import mark_upgraded
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
+from skep.manager.workloads.resources.core.scaling import apply_decision
+from skep.manager.workloads.resources.core.volumes import remove_volume
 from tests.trace.support.events import stage
 from tests.trace.support.operator import Operator
 from tests.trace.support.stage import Stage, spec

@@ -24,9 +24,13 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.authorization.core.spec_limits import LIST_LIMITS, STACK_LIST_LIMITS, check_sizes
-from skep.manager.control.core import services
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core import services
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.authorization.core.spec_limits import (
+    LIST_LIMITS,
+    STACK_LIST_LIMITS,
+    check_sizes,
+)
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_deferred_writes import ANNA, ROOT, app, deploy

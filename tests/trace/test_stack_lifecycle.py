@@ -14,10 +14,10 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode, StackSpec
 from skep.errors import CallError
 from skep.explain.state import status_line
-from skep.manager.control.core.lifecycle import restart_stack, start_stack, stop_stack
-from skep.manager.resources.core.stack_revisions import revisions_of
-from skep.manager.resources.core.status import service_view
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace import test_one_shot as one_shot
 from tests.trace import test_release_watch as watch
 from tests.trace import test_schedules as schedules

@@ -10,10 +10,10 @@ from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Resources, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.system_memory import SYSTEM_MEMORY_LABEL
-from skep.manager.control.core.lifecycle import start_stack, stop_stack
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.restore import build_restored_database
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.restore import build_restored_database
+from skep.manager.database.store.core.transaction import Transaction
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_schedules import job, pass_time
 from tests.trace.test_stack_lifecycle import request

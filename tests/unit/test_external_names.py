@@ -33,7 +33,7 @@ from skep.api.methods import METHODS
 from skep.cli.parser import command_line
 from skep.domain.base import Struct, get_wire_name
 from skep.domain.options.option import Option
-from skep.manager.store.core.tables import TABLES
+from skep.manager.database.store.core.tables import TABLES
 from skep.stackfile.keys import Section
 from tests.test_house_rules import OURS, ROOT, sources
 

@@ -16,11 +16,11 @@ import pytest
 from skep.cli.commands import backup
 from skep.discovery import contexts
 from skep.domain.rows.nodes import Node
+from skep.manager.database.raft.offline import OfflineNode
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.database.store.core.tables import TABLES, Tables
+from skep.manager.database.store.store import Store
 from skep.manager.main import ConfigFile, initial_members
-from skep.manager.raft.offline import OfflineNode
-from skep.manager.raft.storage.keystore import KeyStore
-from skep.manager.store.core.tables import TABLES, Tables
-from skep.manager.store.store import Store
 from skep.netproxy.endpoint_watcher import saved as endpoints
 from skep.netproxy.network import saved as attachments
 from skep.runtime.disk import RealDisk

@@ -13,7 +13,7 @@ from skep.domain.identity import Identity, Role
 from skep.domain.messages.images import LocateImageRequest
 from skep.errors import Rejected
 from skep.identity import certificates
-from skep.manager.webui.login import read_key
+from skep.manager.api.webui.login import read_key
 from skep.runtime.rejections import LINES_LIMIT, PERIOD_S, RejectionFilter
 
 

@@ -21,7 +21,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
-from skep.manager.identity.permissions import SERVICES
+from skep.manager.orchestration.identity.permissions import SERVICES
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import CallHandler, Channel, Service, Stream, StreamHandler
 

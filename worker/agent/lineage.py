@@ -1,7 +1,8 @@
 """The `machine` file in the agent's directory, which distinguishes a node from its clones.
 
 It lists the IDs of the agent's most recent starts, and the address and fingerprint with which a
-leader last admitted it. See `skep.manager.dispatcher.core.machines` for how they are used.
+leader last admitted it. See `skep.manager.orchestration.dispatcher.core.machines` for how they are
+used.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from skep.client import Cluster
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.errors import Rejected
-from skep.manager.adapters import unlocking
+from skep.manager.server.adapters import unlocking
 
 
 @session.on_cluster

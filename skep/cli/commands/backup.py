@@ -21,9 +21,9 @@ from skep.domain.base import SECOND_NS
 from skep.domain.messages.managers import BackupHead
 from skep.errors import Fatal, Rejected
 from skep.explain.text import pluralize
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import Loader
-from skep.manager.store.core.tables import TABLES
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.snapshot import Loader
+from skep.manager.database.store.core.tables import TABLES
 
 STDOUT = "-"
 # An election can interrupt a backup, but repeated elections indicate a problem.

@@ -41,8 +41,8 @@ from skep.machine import leaving, membership, mesh, readiness
 from skep.machine.pools import find_overlaps, free_pools, used_networks
 from skep.machine.preflight import repeated
 from skep.machine.target import JoinTarget
-from skep.manager.recovery.core.database import ClusterBackup
-from skep.manager.services.mesh import read_mesh_mtu
+from skep.manager.operations.recovery.core.database import ClusterBackup
+from skep.manager.orchestration.mesh import read_mesh_mtu
 from skep.nodesetup import host
 from skep.nodesetup.manager import become_manager
 

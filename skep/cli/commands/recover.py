@@ -26,13 +26,13 @@ from skep.errors import Fatal, Rejected
 from skep.identity.certificates import read_caller
 from skep.localcluster import cluster as local
 from skep.machine.managerdisk import manager_disk
+from skep.manager.database.raft.core.members import Member
+from skep.manager.database.raft.offline import OfflineNode
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.snapshot import Loader
+from skep.manager.database.store.store import Store
 from skep.manager.main import ConfigFile, initial_members
-from skep.manager.raft.core.members import Member
-from skep.manager.raft.offline import OfflineNode
-from skep.manager.raft.storage.keystore import KeyStore
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import Loader
-from skep.manager.store.store import Store
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import real_env
 

@@ -22,12 +22,12 @@ from skep.domain.rows.objects import Volume
 from skep.domain.rows.problems import Phase
 from skep.explain.recovery import PAUSED_NOTICE
 from skep.explain.text import printable
-from skep.manager.recovery.core.database import (
+from skep.manager.database.store.core.command import Database
+from skep.manager.operations.recovery.core.database import (
     ClusterBackup,
     list_active_nodes,
     resolve_destination,
 )
-from skep.manager.store.core.command import Database
 
 POLL_INTERVAL_S = 0.5
 # New machines must pull every image.

@@ -22,8 +22,8 @@ from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
 from skep.machine.managerdisk import write_initial_database
-from skep.manager.recovery.core.database import ClusterBackup, build_database
-from skep.manager.services.pause import is_cluster_paused
+from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
+from skep.manager.orchestration.pause import is_cluster_paused
 
 
 def restore(options: ClusterRestoreOptions) -> None:

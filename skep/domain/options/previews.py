@@ -1,10 +1,10 @@
 """Classifies every stack field by whether it can affect anything outside a preview.
 
 A new field must be added to exactly one of the three sets, or
-tests/unit/manager/authorization/test_preview_options.py fails. If it can affect anything outside
-the stack, also add it to the table in docs/previews.md. A path such as "ports.published" refers to
-a field of each list item. A path that ends in ".*" covers all fields below it, including future
-fields.
+tests/unit/manager/workloads/authorization/test_preview_options.py fails. If it can affect anything
+outside the stack, also add it to the table in docs/previews.md. A path such as "ports.published"
+refers to a field of each list item. A path that ends in ".*" covers all fields below it, including
+future fields.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ CHECKED = frozenset[str]().union(
     _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
     _paths(_CONTAINER, "hostname labels network_mode"),
 )
-"""Fields with a dedicated rule in `skep.manager.authorization.core.previews`."""
+"""Fields with a dedicated rule in `skep.manager.workloads.authorization.core.previews`."""
 
 OPT_IN = frozenset[str]().union(
     _paths(_RUN, " ".join(f"{hook}.is_privileged" for hook in _HOOKS)),

@@ -23,7 +23,7 @@ from skep.identity import certificates
 from skep.machine.preflight import local
 from skep.machine.preflight.local import NodePlan
 from skep.machine.target import JoinTarget, connecting
-from skep.manager.preflight.core import verdict
+from skep.manager.api.preflight.core import verdict
 from skep.netproxy.kernel.adapters.requirements import find_mtu
 from skep.netproxy.linux.exchange import PERIOD_S, Prober
 from skep.runtime.routes import is_local_address

@@ -14,7 +14,7 @@ from skep.domain import mesh
 from skep.domain.address import DOCKER_PORT, IMAGES_PORT, WEB_UI_PORT, is_plain_ip
 from skep.domain.rows.nodes import OverlayPorts
 from skep.errors import Rejected
-from skep.manager.preflight.core.verdict import Findings
+from skep.manager.api.preflight.core.verdict import Findings
 from skep.netproxy.kernel.adapters.requirements import find_mtu, find_support
 from skep.netproxy.kernel.links.core.overlay_plan import VXLAN_OVERHEAD
 from skep.netproxy.kernel.wireguard.adapters.device import detect_driver

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from skep.domain.rows.objects import AddressLease, Task
-from skep.manager.allocator.core import index, slots
-from skep.manager.allocator.core.slots import SlotAddresses, SlotLeases
+from skep.manager.orchestration.allocator.core import index, slots
+from skep.manager.orchestration.allocator.core.slots import SlotAddresses, SlotLeases
 from skep.worker.core import addresses
 from tests.sim.ablations.ablation import Ablation
 

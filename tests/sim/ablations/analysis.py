@@ -8,7 +8,7 @@ from skep.domain.messages.livemetrics import BucketCounts
 from skep.domain.rows.analysis import CanaryAnalysis
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.spec.canary import CanaryPolicy
-from skep.manager.analysis.core import evidence, judge
+from skep.manager.controllers.analysis.core import evidence, judge
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.autoscaler.core import samples
-from skep.manager.autoscaler.core.recommender import Sample
+from skep.manager.controllers.autoscaler.core import samples
+from skep.manager.controllers.autoscaler.core.recommender import Sample
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.cluster.load import TOO_FEW
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.backups import capture
-from skep.manager.backups.core import runs
+from skep.manager.operations.backups import capture
+from skep.manager.operations.backups.core import runs
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.manager.orchestrator import actor
-from skep.manager.orchestrator.core import (
+from skep.manager.orchestration.orchestrator import actor
+from skep.manager.orchestration.orchestrator.core import (
     availability,
     disruptions,
     progress,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.endpoints.core import projection
-from skep.manager.endpoints.core.canary import Traffic
-from skep.manager.orchestrator.core import reconcile
+from skep.manager.orchestration.endpoints.core import projection
+from skep.manager.orchestration.endpoints.core.canary import Traffic
+from skep.manager.orchestration.orchestrator.core import reconcile
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -16,24 +16,30 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.updates import Obstacle
 from skep.errors import Rejected
-from skep.manager.allocator.core import index
-from skep.manager.control import service as control
-from skep.manager.control.core.idempotency import run_once
-from skep.manager.dispatcher.core import liveness
-from skep.manager.dispatcher.core.drain import DrainTracker
-from skep.manager.dispatcher.core.liveness import GRACE_S, Liveness
-from skep.manager.orchestrator.actor import Orchestrator, ServiceReconciler
-from skep.manager.orchestrator.core import eviction, progress, reconcile, rollout, snapshot
-from skep.manager.orchestrator.core.plan import Plan
-from skep.manager.orchestrator.core.slots import Slot
-from skep.manager.orchestrator.core.snapshot import Snapshot
-from skep.manager.scheduler import actor as scheduler
-from skep.manager.scheduler.core.filters import TaskRequirements
-from skep.manager.scheduler.core.requirements import RequirementsReader
-from skep.manager.scheduler.core.usage import Usage
-from skep.manager.scheduler.core.volumes import VolumeLocations
-from skep.manager.services import revisions
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control import service as control
+from skep.manager.api.control.core.idempotency import run_once
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.allocator.core import index
+from skep.manager.orchestration.dispatcher.core import liveness
+from skep.manager.orchestration.dispatcher.core.drain import DrainTracker
+from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S, Liveness
+from skep.manager.orchestration.orchestrator.actor import Orchestrator, ServiceReconciler
+from skep.manager.orchestration.orchestrator.core import (
+    eviction,
+    progress,
+    reconcile,
+    rollout,
+    snapshot,
+)
+from skep.manager.orchestration.orchestrator.core.plan import Plan
+from skep.manager.orchestration.orchestrator.core.slots import Slot
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.scheduler import actor as scheduler
+from skep.manager.orchestration.scheduler.core.filters import TaskRequirements
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.usage import Usage
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.services import revisions
 from skep.worker.agent import state_store
 from skep.worker.agent.state_store import StateStore
 from skep.worker.core import start_blockers, stopping

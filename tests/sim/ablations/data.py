@@ -14,17 +14,18 @@ from skep.domain.filesystems import Filesystem
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
-from skep.manager.control.core import nodes, stacks
-from skep.manager.orchestrator import actor as orchestrator
-from skep.manager.orchestrator.core import desired_slots, snapshot
-from skep.manager.orchestrator.core import storage as recording
-from skep.manager.orchestrator.core.snapshot import Snapshot
-from skep.manager.resources.core import losses
-from skep.manager.scheduler.core import storage as placement
-from skep.manager.scheduler.core import volumes
-from skep.manager.services import writers
-from skep.manager.stacks.core import renames
-from skep.manager.store.core.tables import View
+from skep.manager.api.control.core import stacks
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator import actor as orchestrator
+from skep.manager.orchestration.orchestrator.core import desired_slots, snapshot
+from skep.manager.orchestration.orchestrator.core import storage as recording
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.scheduler.core import storage as placement
+from skep.manager.orchestration.scheduler.core import volumes
+from skep.manager.orchestration.volumes import writers
+from skep.manager.workloads.nodes.core import nodes
+from skep.manager.workloads.resources.core import losses
+from skep.manager.workloads.stacks.core import renames
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER

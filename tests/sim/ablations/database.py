@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from skep.manager.raft.consensus.elections import Elections
-from skep.manager.raft.consensus.reads import Reads
-from skep.manager.raft.consensus.receiver import Receiver
-from skep.manager.raft.core import codec, guard, members, records
-from skep.manager.raft.core.guard import Ballot
-from skep.manager.raft.core.members import Members
-from skep.manager.raft.storage.journal import Journal, Segment
-from skep.manager.store.store import Store
+from skep.manager.database.raft.consensus.elections import Elections
+from skep.manager.database.raft.consensus.reads import Reads
+from skep.manager.database.raft.consensus.receiver import Receiver
+from skep.manager.database.raft.core import codec, guard, members, records
+from skep.manager.database.raft.core.guard import Ballot
+from skep.manager.database.raft.core.members import Members
+from skep.manager.database.raft.storage.journal import Journal, Segment
+from skep.manager.database.store.store import Store
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.database.raft_scenarios import only
 

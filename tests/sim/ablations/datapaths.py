@@ -8,7 +8,7 @@ import pytest
 
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry
 from skep.domain.rows.datapaths import PathState
-from skep.manager.scheduler.core import spread
+from skep.manager.orchestration.scheduler.core import spread
 from skep.netproxy.core.probes import PathKey, Signal
 from skep.netproxy.kernel.core import service_plan
 from skep.netproxy.paths import monitor

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.rows.nodes import Node
-from skep.manager.dispatcher.core import machines
+from skep.manager.orchestration.dispatcher.core import machines
 from skep.worker.agent.lineage import Lineage
 from skep.worker.core.agent import AgentCore
 from tests.sim.ablations.ablation import Ablation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.timeseries.core.backlog import Backlog
+from skep.manager.cluster.timeseries.core.backlog import Backlog
 from skep.worker.adapters import recorder
 from tests.sim.ablations.ablation import Ablation
 

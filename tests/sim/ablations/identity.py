@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.dispatcher.core import nodes
-from skep.manager.identity import authorizer
-from skep.manager.identity.authorizer import Authorizer
-from skep.manager.identity.core import rotation
+from skep.manager.orchestration.dispatcher.core import nodes
+from skep.manager.orchestration.identity import authorizer
+from skep.manager.orchestration.identity.authorizer import Authorizer
+from skep.manager.orchestration.identity.core import rotation
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -9,9 +9,10 @@ import pytest
 from skep.domain.rows.objects import Task
 from skep.domain.spec.jobs import Run
 from skep.domain.spec.schedules import next_run_ns
-from skep.manager.dispatcher.core import liveness
-from skep.manager.orchestrator.core import concurrency, jobs, schedule
-from skep.manager.services import runs, writers
+from skep.manager.orchestration.dispatcher.core import liveness
+from skep.manager.orchestration.orchestrator.core import concurrency, jobs, schedule
+from skep.manager.orchestration.services import runs
+from skep.manager.orchestration.volumes import writers
 from tests.sim.ablations.ablation import Ablation
 
 

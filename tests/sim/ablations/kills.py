@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.dispatcher.core import statuses
+from skep.manager.orchestration.dispatcher.core import statuses
 from skep.worker.core import health
 from tests.sim.ablations.ablation import Ablation
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.manager.resources.core import holds
+from skep.manager.workloads.resources.core import holds
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.data import EMPTY_STORAGE
 

@@ -8,9 +8,9 @@ import pytest
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.rows.objects import Task
-from skep.manager.allocator.core import networks as allocator
-from skep.manager.endpoints.core import projection
-from skep.manager.endpoints.core.feed import EndpointFeed
+from skep.manager.orchestration.allocator.core import networks as allocator
+from skep.manager.orchestration.endpoints.core import projection
+from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.actor import EndpointWatcher
 from skep.netproxy.endpoint_watcher.core.endpoints import PlaneApplied

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.notifications.core import outbox
-from skep.manager.notifications.core.workloads import Workloads
+from skep.manager.controllers.notifications.core import outbox
+from skep.manager.controllers.notifications.core.workloads import Workloads
 from tests.sim.ablations.ablation import Ablation
 
 

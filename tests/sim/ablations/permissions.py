@@ -9,11 +9,11 @@ import pytest
 from skep.domain.base import NodeId, SessionId
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.objects import Task
-from skep.manager.authorization.core import permissions, writes
-from skep.manager.dispatcher import reports, session
-from skep.manager.dispatcher.core import nodes, statuses
-from skep.manager.stacks.core.stack_changes import StackTransaction
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher import reports, session
+from skep.manager.orchestration.dispatcher.core import nodes, statuses
+from skep.manager.workloads.authorization.core import permissions, writes
+from skep.manager.workloads.stacks.core.stack_changes import StackTransaction
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.permissions import OTHER_STACK, STALE_AUTHOR, UNGRANTED
 from tests.sim.checkers.reports import MALFORMED, OTHER_NODE

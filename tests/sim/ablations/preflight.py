@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.leader.client import catch_up
-from skep.manager.preflight.core import verdict
-from skep.manager.preflight.service import Preflight
+from skep.manager.api.preflight.core import verdict
+from skep.manager.api.preflight.service import Preflight
+from skep.manager.cluster.leader.client import catch_up
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -7,8 +7,8 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
-from skep.manager.dispatcher.core import statuses
-from skep.manager.orchestrator.core import eviction, slots
+from skep.manager.orchestration.dispatcher.core import statuses
+from skep.manager.orchestration.orchestrator.core import eviction, slots
 from skep.worker.core.checks import TaskChecks
 from tests.sim.ablations.ablation import Ablation
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.manager.rebalance.core import steps
+from skep.manager.operations.rebalance.core import steps
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.rebalance import REPLICA_LOST
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.manager.reboots.core import checks
+from skep.manager.operations.reboots.core import checks
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.reboots import TWO_DOWN
 

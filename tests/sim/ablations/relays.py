@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.relay.core import selection
+from skep.manager.controllers.relay.core import selection
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.manager.restores.core import outcomes, steps
+from skep.manager.operations.restores.core import outcomes, steps
 from tests.sim.ablations.ablation import Ablation
 
 RESTORES = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.manager.sleep.core import steps
+from skep.manager.controllers.sleep.core import steps
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.sleep import LOST
 

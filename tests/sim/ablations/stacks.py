@@ -5,10 +5,15 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.crashes import CrashFinder
-from skep.manager.authorization.core.previews import admission
-from skep.manager.orchestrator.core import downgrades
-from skep.manager.recovery.core import progress
-from skep.manager.stacks.core import dependencies, partial_rollback, stack_rollback, stack_updates
+from skep.manager.operations.recovery.core import progress
+from skep.manager.orchestration.orchestrator.core import downgrades
+from skep.manager.workloads.authorization.core.previews import admission
+from skep.manager.workloads.stacks.core import (
+    dependencies,
+    partial_rollback,
+    stack_rollback,
+    stack_updates,
+)
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -11,18 +11,18 @@ from skep.domain.base import replace
 from skep.domain.messages.session import AssignmentSet, FileDependency, FileKind
 from skep.domain.rows.objects import Config
 from skep.domain.spec.service import TaskSpec
-from skep.manager.control.core import nodes
-from skep.manager.dispatcher.core import assignments
-from skep.manager.dispatcher.core.assignments import TaskDependencies
-from skep.manager.dispatcher.core.dependencies import Dependencies
-from skep.manager.raft.core.encryption import NONCE_BYTES, TAG_BYTES, Cipher
-from skep.manager.resources.core import checks, files, volumes
-from skep.manager.scheduler.core import filters
-from skep.manager.scheduler.core.volumes import VolumeLocations
-from skep.manager.stacks.core import removal
-from skep.manager.stacks.core.project_layout import Layout
-from skep.manager.storage.core import pool
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.raft.core.encryption import NONCE_BYTES, TAG_BYTES, Cipher
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core import assignments
+from skep.manager.orchestration.dispatcher.core.assignments import TaskDependencies
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.orchestration.scheduler.core import filters
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.storage.core import pool
+from skep.manager.workloads.nodes.core import nodes
+from skep.manager.workloads.resources.core import checks, files, volumes
+from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.project_layout import Layout
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.agent.actor import AgentActor
 from skep.worker.core.events import AgentEffect, UpdateDependencies

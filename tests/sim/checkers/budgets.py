@@ -14,8 +14,8 @@ from functools import partial
 from skep.domain.base import TaskId
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Task
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.machine import Worker
 

@@ -14,9 +14,9 @@ from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.rows.states import LEGAL_TRANSITIONS, DesiredState, TaskState, desired_order, order
-from skep.manager.dispatcher.core.liveness import GRACE_S
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
 from tests.sim.checkers.data import DataChecker
 from tests.sim.checkers.permissions import PermissionChecker
 from tests.sim.checkers.reports import ReportChecker

@@ -18,8 +18,8 @@ from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import EndpointMode, PortMode
-from skep.manager.services.revisions import spec_of, stack_name
-from skep.manager.store.core.tables import View
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.revisions import spec_of, stack_name
 from skep.netproxy.dns.core.zones import NetworkChange, ZoneStore
 from skep.netproxy.network.core.names import network_of
 from tests.sim.cluster.plane import Kernel

@@ -23,8 +23,8 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import IdempotencyRecord, Service, Task, Volume
 from skep.domain.spec.service import Fencing, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.spec.storage import MountKind
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.volumes import Directory, Mounted
 
 SECOND_WRITER = "second writer"

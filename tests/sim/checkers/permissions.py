@@ -35,9 +35,9 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.storage import MountKind
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import View
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 from tests.sim.environment.identities import CLUSTER
 
 UNGRANTED = "that no author could grant"

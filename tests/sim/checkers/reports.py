@@ -12,8 +12,8 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Registry, Secret, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
 
 OTHER_NODE = "a task of another node"
 MALFORMED = "malformed value from a worker"

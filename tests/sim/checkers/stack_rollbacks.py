@@ -10,8 +10,8 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
 
 _AUTOMATIC = "automatic rollback to "
 

@@ -10,9 +10,9 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
-from skep.manager.resources.core.status import service_view
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.workloads.resources.core.status import service_view
 
 
 @dataclass

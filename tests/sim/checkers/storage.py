@@ -23,9 +23,9 @@ from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.spec.storage import Mount
 from skep.domain.volumes import is_node_local
-from skep.manager.dispatcher.core.liveness import PERIOD_S
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import KINDS, Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import KINDS, Tables
+from skep.manager.orchestration.dispatcher.core.liveness import PERIOD_S
 from skep.worker.core.session import MAX_BACKOFF_S, MISSED_LIMIT, REGISTER_DEADLINE_S
 from skep.worker.engine.dependencies import Dependencies
 from tests.sim.checkers.traffic import SETTLED_S

@@ -15,8 +15,8 @@ from skep.domain.base import NetworkId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Attachment, Network, Service, Task
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
 from skep.netproxy.endpoint_watcher.actor import DIAL_DEADLINE_S
 from skep.netproxy.endpoint_watcher.core.selector import LONGEST_BACKOFF_S, SILENCE_LIMIT_S
 from skep.netproxy.network.core.names import network_of

@@ -23,9 +23,9 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, has_writable_storage, storage_of
-from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from tests.sim.cluster.operator_services import has_host_port
 
 # Status transitions that managers make automatically. All others require a user request.

@@ -23,14 +23,14 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ENGINES
 from skep.errors import Retryable
-from skep.manager.leader.bootstrap import ManagerConfig
-from skep.manager.raft.core.model import DiskFailed, Settings
-from skep.manager.reconciler.index import LiveIndex
+from skep.manager.cluster.leader.bootstrap import ManagerConfig
+from skep.manager.cluster.timeseries.core.retention import TimeSeriesStorage
+from skep.manager.database.raft.core.model import DiskFailed, Settings
+from skep.manager.database.reconciler.index import LiveIndex
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.server.node import ManagerNode
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import OutcomeUnknown
-from skep.manager.timeseries.core.retention import TimeSeriesStorage
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
 from tests.sim.checkers.cluster import ClusterChecker

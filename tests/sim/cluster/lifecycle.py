@@ -9,14 +9,14 @@ import pytest
 
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.storage import is_engine_generated
-from skep.manager.control.core import stacks
-from skep.manager.orchestrator import actor as orchestrator
-from skep.manager.raft.offline import bootstrap
-from skep.manager.recovery.core.database import ClusterBackup, build_database
-from skep.manager.scheduler.core import storage as placement
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import Loader, snapshot_chunks
-from skep.manager.store.core.tables import Tables
+from skep.manager.api.control.core import stacks
+from skep.manager.database.raft.offline import bootstrap
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.snapshot import Loader, snapshot_chunks
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
+from skep.manager.orchestration.orchestrator import actor as orchestrator
+from skep.manager.orchestration.scheduler.core import storage as placement
 from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.cluster.cluster import MANAGERS, SimCluster
 from tests.sim.cluster.machine import BLOCK, CLUSTER, Worker

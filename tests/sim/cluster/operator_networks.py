@@ -13,7 +13,7 @@ from skep.domain.messages.control import CreateNetworkRequest, RemoveRequest, Re
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Task
 from skep.domain.spec.service import EndpointMode, NetworkSpec, NetworkUse, PortMode, ServiceSpec
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.tables import Tables
 
 NETWORKS_LIMIT = 3
 # Small, so that addresses are reused within a run, but large enough for all services plus their

@@ -39,7 +39,7 @@ from skep.domain.spec.storage import (
     SecretSpec,
     content_of,
 )
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.operator_services import has_host_port
 from tests.sim.environment.world import World
 

@@ -13,7 +13,7 @@ from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.livemetrics import BucketCounts, RouterCounters, ServiceCounters
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.service import PROCESS
-from skep.manager.analysis.core.evidence import sum_columns
+from skep.manager.controllers.analysis.core.evidence import sum_columns
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.machine import Worker
 from tests.support.canary_model import draw_bucket

@@ -11,9 +11,9 @@ from random import Random
 from skep.domain.base import replace
 from skep.domain.rows.nodes import Node
 from skep.errors import Retryable
-from skep.manager.raft.node import RaftNode
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import OutcomeUnknown, Store
+from skep.manager.database.raft.node import RaftNode
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.runtime.env import Env
 from tests.support.linearizable import Pairs
 from tests.support.registers import History

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
-from skep.manager.raft.core.members import Member
-from skep.manager.raft.core.model import Settings
-from skep.manager.raft.node import RaftNode
-from skep.manager.raft.offline import OfflineNode
-from skep.manager.raft.storage.keystore import KeyStore
+from skep.manager.database.raft.core.members import Member
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.raft.node import RaftNode
+from skep.manager.database.raft.offline import OfflineNode
+from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.runtime.env import Env
 from tests.sim.database.members import Machines, Seat
 from tests.sim.database.raft import CLUSTER, SMALL, ListState

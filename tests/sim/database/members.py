@@ -16,11 +16,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from skep.errors import Rejected, Retryable
-from skep.manager.raft.core.log import MEMBERS, LogEntry
-from skep.manager.raft.core.members import NO_MEMBERS, Members, decode, is_one_step
-from skep.manager.raft.core.members import Member as Manager
-from skep.manager.raft.core.model import DiskFailed, Leadership, RemovedFromCluster, Settings
-from skep.manager.raft.node import RaftNode
+from skep.manager.database.raft.core.log import MEMBERS, LogEntry
+from skep.manager.database.raft.core.members import NO_MEMBERS, Members, decode, is_one_step
+from skep.manager.database.raft.core.members import Member as Manager
+from skep.manager.database.raft.core.model import (
+    DiskFailed,
+    Leadership,
+    RemovedFromCluster,
+    Settings,
+)
+from skep.manager.database.raft.node import RaftNode
 from skep.runtime.env import Env
 from tests.sim.database.faults import make_nemesis
 from tests.sim.database.raft import CLUSTER, HEALED_WITHIN_S, SMALL, ListState, Member, RaftCluster

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 import msgspec
 
 from skep.errors import Retryable
-from skep.manager.raft.core.model import DiskFailed, Leadership, Settings, StateMachine
-from skep.manager.raft.core.records import JournalCorrupt
-from skep.manager.raft.core.snapshot import SnapshotCorrupt
-from skep.manager.raft.node import RaftNode
-from skep.manager.raft.storage.keystore import KeyFileCorrupt
+from skep.manager.database.raft.core.model import DiskFailed, Leadership, Settings, StateMachine
+from skep.manager.database.raft.core.records import JournalCorrupt
+from skep.manager.database.raft.core.snapshot import SnapshotCorrupt
+from skep.manager.database.raft.node import RaftNode
+from skep.manager.database.raft.storage.keystore import KeyFileCorrupt
 from skep.runtime.env import Env
 from tests.sim.environment.nemesis import Fault, Nemesis
 from tests.sim.environment.world import SimNode, Violation, World

@@ -8,8 +8,8 @@ import itertools
 from collections.abc import Iterable
 
 from skep.errors import Retryable
-from skep.manager.raft.core.model import Settings
-from skep.manager.raft.node import RaftNode
+from skep.manager.database.raft.core.model import Settings
+from skep.manager.database.raft.node import RaftNode
 from tests.sim.database.faults import make_nemesis
 from tests.sim.database.raft import SMALL, Member, RaftCluster, storm
 from tests.sim.database.repeated_frames import FrameReplayer

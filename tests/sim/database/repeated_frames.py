@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import deque
 from random import Random
 
-from skep.manager.raft.consensus.links import METHOD
-from skep.manager.raft.core import codec
+from skep.manager.database.raft.consensus.links import METHOD
+from skep.manager.database.raft.core import codec
 
 # A few seconds of traffic on a busy link, so elections and log truncations can occur between a
 # frame and its replay.

@@ -20,17 +20,17 @@ from skep.client.streams import watch as follow
 from skep.domain.base import NodeId, encode, replace
 from skep.domain.messages.control import WatchEvent
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
-from skep.manager.control import watch
-from skep.manager.control.service import Control
-from skep.manager.control.watch import Watches
-from skep.manager.leader.client import LeaderClient
-from skep.manager.raft.core.model import Settings, SnapshotLoader, StateMachine
-from skep.manager.raft.node import RaftNode
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.tables import KINDS
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.core.window import ChangeWindow
-from skep.manager.store.store import Store
+from skep.manager.api.control import watch
+from skep.manager.api.control.service import Control
+from skep.manager.api.control.watch import Watches
+from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.raft.core.model import Settings, SnapshotLoader, StateMachine
+from skep.manager.database.raft.node import RaftNode
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import KINDS
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.window import ChangeWindow
+from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service
 from tests.sim.database.faults import make_nemesis
 from tests.sim.database.leader_clients import COUNTER, LABEL, PAIR, ManagerWriter

@@ -7,8 +7,8 @@ import contextlib
 
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Retryable
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import NotLeading
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import NotLeading
 from tests.sim.database.raft_scenarios import is_leading
 from tests.sim.database.store import StoreCluster
 from tests.sim.environment.nemesis import Nemesis

@@ -151,7 +151,7 @@ class End:
         self.outgoing.push(frame)
 
     def send_now(self, frame: bytes) -> bool:
-        """Send without blocking. See `skep.manager.raft.consensus.links.LinkStream`."""
+        """Send without blocking. See `skep.manager.database.raft.consensus.links.LinkStream`."""
         self._check_alive()
         if self._is_over() or self.outgoing.unread >= self.window:
             return False

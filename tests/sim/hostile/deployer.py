@@ -20,7 +20,7 @@ from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec, ServiceSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
-from skep.manager.store.core.tables import TABLES, Tables
+from skep.manager.database.store.core.tables import TABLES, Tables
 from tests.sim.environment.identities import CLUSTER, FAR_NS
 from tests.sim.environment.world import World
 from tests.sim.hostile.messages import MessageSource, Source, send

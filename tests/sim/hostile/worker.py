@@ -25,8 +25,8 @@ from skep.domain.rows.nodes import NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.spec.service import ENGINES
 from skep.errors import CallError, StreamBroken
-from skep.manager.identity.permissions import PERMISSIONS
-from skep.manager.store.core.tables import Tables
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.runtime.env import Stream
 from tests.sim.environment.identities import CLUSTER
 from tests.sim.environment.world import World

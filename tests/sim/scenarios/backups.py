@@ -14,8 +14,8 @@ from skep.domain.rows.backups import Backup, BackupDestination, BackupEndpoint, 
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
-from skep.manager.backups.adapters import backend as adapter
-from skep.manager.backups.core import sources
+from skep.manager.operations.backups.adapters import backend as adapter
+from skep.manager.operations.backups.core import sources
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World
 from tests.sim.scenarios.updates import start_cluster, wait_for_services

@@ -35,8 +35,8 @@ from skep.domain.rows.objects import Network
 from skep.domain.spec.service import NetworkSpec, NetworkUse, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError
 from skep.identity.adapters import renewal
-from skep.manager.control import identity as service
-from skep.manager.identity.core import rotation
+from skep.manager.api.control import identity as service
+from skep.manager.orchestration.identity.core import rotation
 from skep.runtime.env import Env
 from tests.sim.checkers.connectivity import list_connectivity_problems
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems

@@ -28,7 +28,7 @@ from skep.domain.rows.pool import (
     StorageView,
 )
 from skep.errors import Retryable
-from skep.manager.storage.core.pool import candidates
+from skep.manager.orchestration.storage.core.pool import candidates
 from skep.runtime.env import Env
 from skep.worker.adapters.description import StorageMonitor
 from skep.worker.adapters.pool import PoolReconciler

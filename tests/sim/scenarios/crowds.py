@@ -8,9 +8,9 @@ from unittest import mock
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.scheduler import actor as scheduler
-from skep.manager.scheduler.core.usage import Usage
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.scheduler import actor as scheduler
+from skep.manager.orchestration.scheduler.core.usage import Usage
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import start_cluster

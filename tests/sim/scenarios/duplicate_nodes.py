@@ -15,7 +15,7 @@ from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.spec.service import Placement, RestartPolicy, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.endpoints.service import KEEPALIVE_S
+from skep.manager.orchestration.endpoints.service import KEEPALIVE_S
 from tests.sim.cluster.cluster import TOLERATED, SimCluster, errors_are_problems, make_nemesis
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.volumes import MachineVolumes

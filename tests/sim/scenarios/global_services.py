@@ -33,7 +33,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.manager.dispatcher.core.liveness import GRACE_S
+from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker, is_troubled
 from tests.sim.cluster.operator_services import with_release

@@ -15,10 +15,10 @@ from skep.client import connect
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryOf, Sample, Subject
 from skep.domain.rows.nodes import NodeDescription
-from skep.manager.timeseries.adapters.database import Database
-from skep.manager.timeseries.core.minutes import Minute
-from skep.manager.timeseries.core.retention import RangeQuery, Table
-from skep.manager.timeseries.service import LAG_S, PERIOD_S
+from skep.manager.cluster.timeseries.adapters.database import Database
+from skep.manager.cluster.timeseries.core.minutes import Minute
+from skep.manager.cluster.timeseries.core.retention import RangeQuery, Table
+from skep.manager.cluster.timeseries.service import LAG_S, PERIOD_S
 from skep.runtime.env import Env
 from skep.worker.adapters.recorder import MIN_BATCHES_PER_REPORT, Recorder
 from skep.worker.agent.agent import Agent

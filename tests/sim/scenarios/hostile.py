@@ -23,8 +23,8 @@ from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.errors import CallError, Retryable
-from skep.manager.store.core.tables import Tables
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.core.transaction import Transaction
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.operator_services import is_doomed

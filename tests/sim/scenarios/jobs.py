@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import GapReason, JobStatus, Overlap, Run, RunState, Schedule
 from skep.domain.spec.service import RestartPolicy, RunSpec, ServiceMode, ServiceSpec, TaskSpec
-from skep.manager.raft.core.model import Settings
+from skep.manager.database.raft.core.model import Settings
 from tests.sim.cluster.cluster import MANAGERS, SETTINGS, WORKERS, SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.network import EPOCH_NS

@@ -12,7 +12,7 @@ from skep.client.calls import Caller
 from skep.domain.base import replace
 from skep.domain.messages.control import CreateServiceRequest, RemoveRequest, RemoveResponse
 from skep.domain.spec.service import Placement, Port, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.raft.core.model import Settings
+from skep.manager.database.raft.core.model import Settings
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.environment.world import World
 from tests.sim.scenarios.returning_nodes import all_converged, call_until_definite, inject_fault

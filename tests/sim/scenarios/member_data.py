@@ -24,8 +24,8 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.services.revisions import spec_of
-from skep.manager.store.core.tables import View
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.revisions import spec_of
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import World

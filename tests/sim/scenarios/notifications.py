@@ -11,7 +11,7 @@ import asyncio
 import pytest
 
 from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.notifications.adapters import sender
+from skep.manager.controllers.notifications.adapters import sender
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World
 from tests.sim.scenarios.updates import start_cluster

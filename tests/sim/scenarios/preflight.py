@@ -36,9 +36,9 @@ from skep.domain.rows.authority import NODE_LIFE_S
 from skep.errors import CallError, Code
 from skep.machine.preflight import checks
 from skep.machine.preflight.local import NodePlan
-from skep.manager.preflight import service
-from skep.manager.preflight.core import plan
-from skep.manager.preflight.core.verdict import Findings
+from skep.manager.api.preflight import service
+from skep.manager.api.preflight.core import plan
+from skep.manager.api.preflight.core.verdict import Findings
 from skep.netproxy.linux import exchange
 from skep.runtime.env import Channel
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems

@@ -23,7 +23,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.recovery.core.database import ClusterBackup
+from skep.manager.operations.recovery.core.database import ClusterBackup
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World

@@ -17,7 +17,7 @@ from skep.client.errors import FailedPrecondition
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.service import FailureAction, Placement, ServiceSpec
-from skep.manager.recovery.core.database import ClusterBackup
+from skep.manager.operations.recovery.core.database import ClusterBackup
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import errors_are_problems
 from tests.sim.cluster.database_stacks import (

@@ -23,7 +23,7 @@ from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Code
-from skep.manager.restores import jobs
+from skep.manager.operations.restores import jobs
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.volumes import Directory

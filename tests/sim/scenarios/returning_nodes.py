@@ -26,7 +26,7 @@ from skep.domain.spec.service import (
     TaskSpec,
     UpdatePolicy,
 )
-from skep.manager.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status import service_view
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import SimNode, Violation, World

@@ -19,9 +19,9 @@ from skep.domain.spec.backups import BackupPolicy, BackupSpec
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import DOCKER, Port, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.backups.adapters import backend as adapter
-from skep.manager.backups.core import sources
-from skep.manager.endpoints.core.sleep import is_diverted
+from skep.manager.operations.backups.adapters import backend as adapter
+from skep.manager.operations.backups.core import sources
+from skep.manager.orchestration.endpoints.core.sleep import is_diverted
 from skep.netproxy.core.holding import HOLDER_ID
 from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems
 from tests.sim.cluster.engine import READY_CHECK

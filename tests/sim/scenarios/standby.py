@@ -6,7 +6,7 @@ import asyncio
 from unittest import mock
 
 from skep.domain.rows.authority import NODE_LIFE_S
-from skep.manager.dispatcher.core import liveness
+from skep.manager.orchestration.dispatcher.core import liveness
 from skep.runtime.env import Stream
 from skep.worker.session.actor import METHOD
 from skep.worker.session.standby import DEADLINE_S, INITIAL_DELAY_RANGE_S

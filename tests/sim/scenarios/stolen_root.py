@@ -16,7 +16,7 @@ from skep.domain.messages.control import GetClusterRequest, WatchRequest
 from skep.domain.messages.joining import GetOwnNodeRequest
 from skep.domain.rows.authority import NODE_LIFE_S, Authority, Certificate
 from skep.errors import CallError, Code, StreamBroken
-from skep.manager.identity.core import rotation
+from skep.manager.orchestration.identity.core import rotation
 from skep.runtime.env import Env
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.identities import new_authority

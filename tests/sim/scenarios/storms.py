@@ -10,9 +10,9 @@ from skep.domain.rows.authority import NODE_LIFE_S, Authority
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.manager.resources.core.status import service_view
-from skep.manager.store.core.tables import Tables
-from skep.manager.store.store import Store
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.store import Store
+from skep.manager.workloads.resources.core.status import service_view
 from tests.sim.checkers.connectivity import list_connectivity_problems
 from tests.sim.cluster import operator_networks, operator_storage
 from tests.sim.cluster.cluster import (

@@ -27,8 +27,8 @@ from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
 from skep.domain.spec.service import ENGINES
 from skep.errors import CallError, StreamBroken
-from skep.manager.endpoints.service import METHOD as FOLLOW
-from skep.manager.logs.service import PUBLISH
+from skep.manager.api.logs.service import PUBLISH
+from skep.manager.orchestration.endpoints.service import METHOD as FOLLOW
 from skep.manager.server.node import SESSION
 from skep.runtime.env import Env, Stream
 from tests.sim.environment.identities import CLUSTER

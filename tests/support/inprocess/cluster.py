@@ -20,12 +20,12 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User
 from skep.identity import authority
-from skep.manager.leader.bootstrap import ManagerConfig
-from skep.manager.raft.core.members import Member, sorted_members
-from skep.manager.raft.core.model import RemovedFromCluster, Settings
+from skep.manager.cluster.leader.bootstrap import ManagerConfig
+from skep.manager.database.raft.core.members import Member, sorted_members
+from skep.manager.database.raft.core.model import RemovedFromCluster, Settings
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.server.node import ManagerNode
-from skep.manager.store.core.tables import Tables
-from skep.manager.store.core.transaction import Transaction
 from skep.runtime.env import Channel, Env, RandomIds
 from tests.sim.environment.identities import CLUSTER, FAR_NS
 from tests.sim.environment.loop import START_S, SimulatedLoop

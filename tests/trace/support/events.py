@@ -7,7 +7,7 @@ import textwrap
 import pytest
 
 from skep.domain.rows.updates import UpdateStatus
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.stage import Stage
 
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from skep.domain.base import SECOND_NS
-from skep.manager.store.core.command import Change, Database, encode_command
-from skep.manager.store.core.system import check_system_writes
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.core.window import ChangeWindow
+from skep.manager.database.store.core.command import Change, Database, encode_command
+from skep.manager.database.store.core.system import check_system_writes
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.window import ChangeWindow
 from skep.runtime.env import Monotonic, Timer, WallNs
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class InstantClock:
 
 
 class InstantStore:
-    """The subset of `skep.manager.store.store.Store` that reconcilers use.
+    """The subset of `skep.manager.database.store.store.Store` that reconcilers use.
 
     `on_commit` is called after every commit, to check invariants.
     """

@@ -23,8 +23,8 @@ from skep.domain.spec.service import (
     ServiceSpec,
 )
 from skep.errors import CallError
-from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
-from skep.manager.resources.core.status import service_view
+from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.stage import Stage
 
 NAMES = ("web", "db")
@@ -58,7 +58,7 @@ class RandomCluster:
         self._global_services = global_services
         self._patches = ExitStack()
         for name in ("orchestrator", "allocator", "scheduler"):
-            target = f"skep.manager.{name}.actor.CHANGES_LIMIT"
+            target = f"skep.manager.orchestration.{name}.actor.CHANGES_LIMIT"
             self._patches.enter_context(mock.patch(target, limit))
         self.stage = Stage()
         for node in NODES[:2]:

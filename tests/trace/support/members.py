@@ -11,8 +11,8 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, HealthCheck, Placement, ServiceSpec, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.control.core.budgets import override_budget
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.api.control.core.budgets import override_budget
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.stage import Stage, spec
 
 

@@ -26,12 +26,12 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate
 from skep.errors import CallError
-from skep.manager.control.core import planning, stacks
-from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
-from skep.manager.resources.core.find import find
-from skep.manager.resources.core.status import service_view
-from skep.manager.stacks.core import stack_updates
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core import planning, stacks
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core import stack_updates
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
 from tests.trace.support.engines import Engines

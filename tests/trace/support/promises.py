@@ -16,8 +16,8 @@ from skep.domain.rows.states import (
     order,
 )
 from skep.domain.spec.service import PortMode
-from skep.manager.orchestrator.core.snapshot import STOP_MARGIN_NS
-from skep.manager.store.core.command import Change
+from skep.manager.database.store.core.command import Change
+from skep.manager.orchestration.orchestrator.core.snapshot import STOP_MARGIN_NS
 from tests.support.canary import track_of
 from tests.support.networks import task_spec, violations
 from tests.support.reservations import reserved

@@ -53,21 +53,22 @@ from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, Writer, o
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ENGINES, NetworkSpec, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
-from skep.manager.allocator.actor import Allocator
-from skep.manager.control.core import nodes, services, stacks
-from skep.manager.control.core.planning import plan_stack
-from skep.manager.dispatcher.core.statuses import store_reports
-from skep.manager.orchestrator.actor import Orchestrator, Reaper
-from skep.manager.reconciler.index import LiveIndex
-from skep.manager.reconciler.loop import Reconciler, key_queue
-from skep.manager.resources.core import networks
-from skep.manager.scheduler.actor import Scheduler
-from skep.manager.stacks.core import stack_updates
-from skep.manager.stacks.preview_reaper import PreviewReaper
-from skep.manager.stacks.updater import StackUpdater
-from skep.manager.store.core.command import Change
-from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import Store
+from skep.manager.api.control.core import services, stacks
+from skep.manager.api.control.core.planning import plan_stack
+from skep.manager.database.reconciler.index import LiveIndex
+from skep.manager.database.reconciler.loop import Reconciler, key_queue
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.allocator.actor import Allocator
+from skep.manager.orchestration.dispatcher.core.statuses import store_reports
+from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
+from skep.manager.orchestration.scheduler.actor import Scheduler
+from skep.manager.workloads.nodes.core import nodes
+from skep.manager.workloads.resources.core import networks
+from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.preview_reaper import PreviewReaper
+from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Mailbox
 from skep.runtime.env import Env, RandomIds
 from tests.trace.support.instant import InstantClock, InstantStore

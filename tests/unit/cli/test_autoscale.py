@@ -17,13 +17,13 @@ from skep.domain.rows.sleep import SleepStatus
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected, Retryable
 from skep.explain.transitions import describe_service
-from skep.manager.autoscaler import actor
-from skep.manager.autoscaler.core.queues import QueueSource
-from skep.manager.control.core.services import update_service
-from skep.manager.resources.core import holds
-from skep.manager.stacks.core.migrations import find_migrations
-from skep.manager.store.core.features import check_compatible
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.api.control.core.services import update_service
+from skep.manager.controllers.autoscaler import actor
+from skep.manager.controllers.autoscaler.core.queues import QueueSource
+from skep.manager.database.store.core.features import check_compatible
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.stacks.core.migrations import find_migrations
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 

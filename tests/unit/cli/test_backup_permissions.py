@@ -10,9 +10,9 @@ from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.users import AuditEntry
 from skep.errors import Code
-from skep.manager.backups.core.coverage import find_tasks
-from skep.manager.backups.core.series import match_copies, sync_volume
-from skep.manager.backups.core.sources import plan_job
+from skep.manager.operations.backups.core.coverage import find_tasks
+from skep.manager.operations.backups.core.series import match_copies, sync_volume
+from skep.manager.operations.backups.core.sources import plan_job
 from tests.support.inprocess.shell import Shell
 from tests.support.restores import add_backup
 from tests.unit.cli.test_backup_restore import Nodes, fail, succeed

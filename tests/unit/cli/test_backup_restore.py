@@ -18,11 +18,11 @@ from skep.domain.rows.restores import Restore, RestorePhase
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
 from skep.explain.text import format_time
-from skep.manager.resources.core.find import find
-from skep.manager.resources.core.volumes import renew_volume
-from skep.manager.restores import jobs
-from skep.manager.restores.core.lost import restore_lost_volumes
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.restores import jobs
+from skep.manager.operations.restores.core.lost import restore_lost_volumes
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 from tests.support.restores import NODE_ATTRIBUTES, add_backup

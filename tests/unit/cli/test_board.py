@@ -31,7 +31,7 @@ from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec, UpdatePolicy
 from skep.explain import text
 from skep.explain.changes import Change
-from skep.manager.resources.core.status import with_phase
+from skep.manager.workloads.resources.core.status import with_phase
 from tests.sim.environment import loop
 from tests.support.inprocess import ADDRESSES, Hold, InProcessCluster
 from tests.support.inprocess.shell import Shell

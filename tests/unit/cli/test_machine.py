@@ -13,7 +13,7 @@ from skep.cli.commands import machine
 from skep.discovery.layout import Layout
 from skep.domain.identity import Role
 from skep.domain.messages.joining import JoinToken
-from skep.manager.raft.storage import journal
+from skep.manager.database.raft.storage import journal
 from skep.nodesetup import host
 from tests.support.identities import Identities
 from tests.support.inprocess.shell import Shell

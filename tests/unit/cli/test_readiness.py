@@ -12,8 +12,8 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import DisruptionBudget, UpdateOrder
 from skep.explain.transitions import describe_task
-from skep.manager.adapters.metrics import service_task_metrics
-from skep.manager.dockerapi.core import container_state
+from skep.manager.api.dockerapi.core import container_state
+from skep.manager.server.adapters.metrics import service_task_metrics
 from skep.ui.core.viewmodels import display_state
 from tests.support.inprocess.agents import Hold
 from tests.support.inprocess.cluster import InProcessCluster

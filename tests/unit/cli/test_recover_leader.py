@@ -6,7 +6,7 @@ from functools import partial
 from unittest import mock
 
 from skep.domain.base import replace
-from skep.manager.restores import jobs
+from skep.manager.operations.restores import jobs
 from tests.support.inprocess.shell import Shell
 from tests.support.restores import NODE_ATTRIBUTES, add_backup
 from tests.unit.cli.test_backup_restore import STACK, Nodes, get_volume, is_running, succeed

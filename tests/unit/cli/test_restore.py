@@ -17,13 +17,13 @@ from skep.domain.identity import Role
 from skep.domain.messages.managers import BackupHead, BackupPart
 from skep.domain.rows.objects import Cluster, Config, Volume, VolumeLocation
 from skep.domain.spec.storage import ConfigSpec
+from skep.manager.database.raft.context import Context, Tasks
+from skep.manager.database.raft.core.model import Settings, Stats
+from skep.manager.database.raft.storage.journal import Journal
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.snapshot import snapshot_chunks
 from skep.manager.main import ConfigFile, initial_members
-from skep.manager.raft.context import Context, Tasks
-from skep.manager.raft.core.model import Settings, Stats
-from skep.manager.raft.storage.journal import Journal
-from skep.manager.raft.storage.keystore import KeyStore
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import snapshot_chunks
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env

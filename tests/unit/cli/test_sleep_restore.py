@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.rows.restores import RestorePhase
 from skep.domain.rows.states import TaskState
-from skep.manager.reboots.core.checks import list_interruptions
+from skep.manager.operations.reboots.core.checks import list_interruptions
 from tests.support.inprocess import Exit
 from tests.support.inprocess.shell import Shell
 from tests.unit.cli.test_backup_restore import (

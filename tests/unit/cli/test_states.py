@@ -18,11 +18,11 @@ from skep.domain.spec.service import RestartCondition, RestartPolicy, UpdatePoli
 from skep.explain.changes import ClusterSnapshot
 from skep.explain.services import DiagnosisInput, explain
 from skep.listing.services import FIELDS
-from skep.manager.resources.core.status import service_view, with_phase
+from skep.manager.workloads.resources.core.status import service_view, with_phase
 from skep.ui.core.viewmodels import build_service
 from tests.support.problems import cause_of, problem
+from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, service, service_spec, task
-from tests.unit.manager.control.memorystore import MemoryStore
 
 NOW = 10**18
 N1 = node()

@@ -21,7 +21,7 @@ from skep.domain.spec.storage import SHARED, Mount
 from skep.explain.storage import anonymous_volume_notes, placement_notes
 from tests.unit.domain.test_storage import bind, service, volume
 from tests.unit.manager.build import node
-from tests.unit.manager.scheduler.test_volumes import placed_at
+from tests.unit.manager.orchestration.scheduler.test_volumes import placed_at
 
 NODES = [
     replace(row, description=replace(row.description, engines=("docker",)))

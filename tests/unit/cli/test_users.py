@@ -13,7 +13,7 @@ from skep.domain.identity import Role
 from skep.domain.rows.users import AuditEntry
 from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from skep.identity.certificates import DAY_S
-from skep.manager.authorization.core import audit
+from skep.manager.workloads.authorization.core import audit
 from tests.support.identities import Identities
 from tests.support.inprocess.shell import Shell
 

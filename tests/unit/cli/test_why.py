@@ -34,7 +34,7 @@ from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.explain.advice import as_advice
 from skep.explain.services import DiagnosisInput, explain, lines
 from skep.explain.slots import diagnose_slot
-from skep.manager.resources.core.status import with_phase
+from skep.manager.workloads.resources.core.status import with_phase
 from tests.support.inprocess.shell import Shell
 from tests.support.problems import cause_of, problem
 

@@ -19,7 +19,7 @@ from skep.discovery.local.core import Ports
 ROOT = Path(__file__).resolve().parents[3]
 DEPLOY = ROOT / "deploy"
 METRIC_SOURCES = (
-    "manager/adapters/metrics.py",
+    "manager/server/adapters/metrics.py",
     "worker/adapters/metrics.py",
     "netproxy/adapters/metrics.py",
     "skep/telemetry.py",

@@ -12,8 +12,8 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import alternatives
 from skep.errors import Rejected
+from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.build import node, task
-from tests.unit.manager.control.deployers import spec
 
 LABELS = (("x", "a" * 100_000),)
 LABEL = "{{.Service.Labels.x}}"

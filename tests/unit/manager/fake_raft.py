@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
-from skep.manager.raft.core.model import NotLeader
-from skep.manager.store.store import Store
+from skep.manager.database.raft.core.model import NotLeader
+from skep.manager.database.store.store import Store
 
 
 class FakeRaft:

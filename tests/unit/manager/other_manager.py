@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from skep.domain.messages.calls import METHOD
-from skep.manager.rpc.calls import CallStream
+from skep.manager.database.rpc.calls import CallStream
 from skep.runtime.env import Authorize, CallHandler, Env, Listener, Service, Stream
 
 

@@ -9,8 +9,8 @@ from skep.domain.rows.objects import Object, Revision, Service, Volume, revision
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.store.core.command import Database
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.transaction import Transaction
 
 NOW_NS = 10**15
 

@@ -43,7 +43,7 @@ class FakeStream:
         self.sent.append(frame)
 
     def send_now(self, frame: bytes) -> bool:
-        """Send a frame without blocking, like `skep.manager.raft.consensus.links.LinkStream`."""
+        """Send a frame without blocking, like `database.raft.consensus.links.LinkStream`."""
         if not self.is_stuck:
             self.sent.append(frame)
         return not self.is_stuck

@@ -25,13 +25,18 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.rows.objects import Cluster
 from skep.errors import CallError, Rejected
-from skep.manager.dispatcher.core.machines import Verdict, classify
-from skep.manager.dispatcher.core.nodes import register
-from skep.manager.identity.core.joining import join
-from skep.manager.relay.core.selection import STALLED_AFTER_S, Absences, select_relay, update_relay
-from skep.manager.services.mesh import list_manager_addresses
-from skep.manager.store.core.tables import Tables
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.controllers.relay.core.selection import (
+    STALLED_AFTER_S,
+    Absences,
+    select_relay,
+    update_relay,
+)
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.machines import Verdict, classify
+from skep.manager.orchestration.dispatcher.core.nodes import register
+from skep.manager.orchestration.identity.core.joining import join
+from skep.manager.orchestration.mesh import list_manager_addresses
 
 CLUSTER = ClusterId("c")
 HIDDEN = MeshLocation()

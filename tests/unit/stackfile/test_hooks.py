@@ -8,7 +8,7 @@ from skep.domain.spec.hooks import Hook
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import RestartCondition, RunSpec, ServiceMode
 from skep.explain.yamltext import to_yaml
-from skep.manager.services.revisions import needs_new_tasks
+from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.stackfile import stack_values
 from tests.unit.stackfile.files import container, load, load_errors, service
 

@@ -15,7 +15,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.users import Permissions, UserRole
 from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
-from skep.manager.identity.permissions import PERMISSIONS
+from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.ui import reads
 from skep.ui.calls import BadRequest
 from skep.ui.changes import PLANNERS, plan_or_apply

@@ -1,4 +1,4 @@
-"""Runs the leader's backup jobs; see `skep.manager.backups.jobs` for the outputs."""
+"""Runs the leader's backup jobs; see `skep.manager.operations.backups.jobs` for the outputs."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Peer-to-peer pull-through cache, which lets a cluster download each image only once.
 
 The engine pulls from this node's agent instead of the registry. The agent first tries the nodes
-that precede it in the image's source order (see `skep.manager.images.core.peers`), which relay data
-as it arrives. It contacts the registry only if none of them has the image or is fetching it. If
-anything fails, the engine can still pull directly from the registry, unless a manifest exceeds a
-limit in `skep.domain.download_limits`.
+that precede it in the image's source order (see `skep.manager.workloads.images.core.peers`), which
+relay data as it arrives. It contacts the registry only if none of them has the image or is fetching
+it. If anything fails, the engine can still pull directly from the registry, unless a manifest
+exceeds a limit in `skep.domain.download_limits`.
 
 A registry may restrict an image to certain credentials, and a user's own registry can serve any
 manifest. Every blob is therefore read in the scope of the task's credentials (see `scoped`).

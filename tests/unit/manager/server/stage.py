@@ -19,10 +19,10 @@ from skep.errors import CallError
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials, write_identity
 from skep.identity.certificates import read_caller
-from skep.manager.identity.permissions import SERVICES
-from skep.manager.leader.bootstrap import ManagerConfig
-from skep.manager.raft.core.codec import FRAME_LIMIT_BYTES
-from skep.manager.raft.core.members import Member, sorted_members
+from skep.manager.cluster.leader.bootstrap import ManagerConfig
+from skep.manager.database.raft.core.codec import FRAME_LIMIT_BYTES
+from skep.manager.database.raft.core.members import Member, sorted_members
+from skep.manager.orchestration.identity.permissions import SERVICES
 from skep.manager.server.node import ManagerNode
 from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport

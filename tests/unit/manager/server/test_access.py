@@ -36,8 +36,8 @@ from skep.errors import CallError, Code
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials, write_identity
 from skep.identity.certificates import read_caller
-from skep.manager.raft.consensus.links import METHOD as LINK
-from skep.manager.raft.core.codec import (
+from skep.manager.database.raft.consensus.links import METHOD as LINK
+from skep.manager.database.raft.core.codec import (
     FRAME_LIMIT_BYTES,
     VERSION,
     AnyFrame,

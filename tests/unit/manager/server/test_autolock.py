@@ -8,10 +8,10 @@ from typing import Any
 
 from skep.domain.messages.autolock import format_unlock_key
 from skep.domain.rows.objects import UnlockKey
-from skep.manager.raft.storage.keystore import KeyStore
+from skep.manager.database.raft.storage.keystore import KeyStore
+from skep.manager.database.store.core.tables import Tables
 from skep.manager.server.autolock import Autolock
-from skep.manager.store.core.tables import Tables
-from tests.unit.manager.raft.support import FakeEnv, SlowDisk
+from tests.unit.manager.database.raft.support import FakeEnv, SlowDisk
 
 FIRST, SECOND = (format_unlock_key(bytes((number,)) * 32) for number in (1, 2))
 

@@ -37,23 +37,23 @@ from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import ConfigSpec
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.identity.certificates import read_caller
-from skep.manager.control.core import planning
-from skep.manager.dockerapi.messages import Request, Response
-from skep.manager.identity import budgets, meter
-from skep.manager.identity.meter import UserMeter
-from skep.manager.identity.permissions import BUDGETS, PERMISSIONS
-from skep.manager.webui import accounts
+from skep.manager.api.control.core import planning
+from skep.manager.api.dockerapi.messages import Request, Response
+from skep.manager.api.webui import accounts
+from skep.manager.orchestration.identity import budgets, meter
+from skep.manager.orchestration.identity.meter import UserMeter
+from skep.manager.orchestration.identity.permissions import BUDGETS, PERMISSIONS
 from skep.rpc.errors import grpc
 from skep.rpc.server import CONVERSION_LIMIT_BYTES
 from skep.runtime.env import Sandbox
 from skep.runtime.sandbox import ProcessSandbox
 from skep.ui import changes, reads
 from skep.ui.actions import ACTIONS
-from tests.unit.manager.control.deployers import spec
+from tests.unit.manager.api.control.deployers import spec
+from tests.unit.manager.api.webui.test_page import Browser, visit
 from tests.unit.manager.server import test_foreign as foreign
 from tests.unit.manager.server.stage import GET, Stage, running_manager
 from tests.unit.manager.server.test_deployers import first_response
-from tests.unit.manager.webui.test_page import Browser, visit
 
 T = TypeVar("T")
 CONTROL = "skep.v1.Control/"

@@ -76,7 +76,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import CallError
 from skep.identity.adapters.credentials import Credentials
-from skep.manager.identity.permissions import PERMISSIONS
+from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.rpc.transport import GrpcTransport
 from tests.unit.manager.server.stage import DEADLINE_S, Stage, running_manager
 

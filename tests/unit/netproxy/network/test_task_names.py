@@ -14,7 +14,7 @@ from skep.domain.messages.endpoints import (
 from skep.domain.rows.objects import Attachment, Service, Task, TaskStatus, Vip
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DOCKER, EndpointMode, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.endpoints.core.projection import ServiceContext, project_service
+from skep.manager.orchestration.endpoints.core.projection import ServiceContext, project_service
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.zones import Scope, ZoneStore

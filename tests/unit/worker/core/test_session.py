@@ -17,7 +17,7 @@ from skep.domain.messages.session import (
     WorkerMessage,
 )
 from skep.domain.rows.nodes import NodeDescription, NodeRole
-from skep.manager.dispatcher.core.liveness import GRACE_S
+from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
 from skep.worker.core.events import (
     LeaveSession,
     MessageReceived,

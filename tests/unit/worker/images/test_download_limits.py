@@ -22,7 +22,7 @@ from skep.domain.manifest import parse_references
 from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import Rejected, Retryable
-from skep.manager.certificates.adapters.authority import _fetch_challenge
+from skep.manager.cluster.certificates.adapters.authority import _fetch_challenge
 from skep.rpc import boundedhttp
 from skep.rpc.boundedhttp import BoundedHttp, HttpFailed, Route
 from skep.rpc.registry import RegistryError

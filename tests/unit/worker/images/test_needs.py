@@ -20,14 +20,14 @@ from skep.domain.rows.objects import Revision
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code, Retryable
-from skep.manager.images.core.needs import image_needs
+from skep.manager.workloads.images.core.needs import image_needs
 from skep.runtime.env import real_env
 from skep.worker.images.adapters import node as node_module
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
-from tests.unit.manager.control.memorystore import MemoryStore
-from tests.unit.manager.images.test_copies import DIGEST, image, image_node
+from tests.unit.manager.api.control.memorystore import MemoryStore
+from tests.unit.manager.workloads.images.test_copies import DIGEST, image, image_node
 
 IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
 

@@ -18,8 +18,8 @@ from skep.errors import Rejected
 from skep.runtime.env import real_env
 from skep.worker.engine.docker.adapters import hostpaths
 from skep.worker.engine.docker.adapters.hostpaths import HostPaths
+from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.build import task
-from tests.unit.manager.control.deployers import spec
 
 
 def new_agent(directory: Path) -> HostPaths:

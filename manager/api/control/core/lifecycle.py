@@ -1,0 +1,210 @@
+"""Stops, starts and restarts some or all services of a stack, each in one transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.base import replace
+from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
+from skep.domain.options.option import with_value
+from skep.domain.rows.objects import Service
+from skep.domain.rows.problems import Phase
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.errors import CallError, Code
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.runs import mark_runs_replaced
+from skep.manager.orchestration.services.stopped import as_started, as_stopped
+from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
+from skep.manager.workloads.resources.core.status import service_view
+
+
+def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
+    """Stop services, keeping their specs, replica counts and volumes.
+
+    Active job runs are ended, and schedules start no new runs. An update that is blocked by a
+    disruption budget may never finish, so it is paused.
+
+    Raises:
+        CallError: A service does not exist or is being updated, or a run that must not be
+            interrupted is active in a job that the request does not name.
+    """
+    _pause_blocked_updates(tx, *_select(tx, request, allow_update=True))
+    _, services = _select(tx, request)
+    changed = []
+    for service in services:
+        if service.is_awaiting_promotion:
+            raise _awaiting_promotion_error(service.name)
+        if service.update is not None and service.update.state.is_active:
+            raise failed_precondition(
+                f"service {service.name!r} is being updated; wait for the update to finish: skep "
+                f"service wait {service.name}"
+            )
+        runs = () if service.job is None else service.job.active
+        if not request.services and any(run.is_exclusive for run in runs):
+            raise failed_precondition(
+                f"job {service.name!r} is running, and interrupting it may corrupt data; wait for "
+                "it to finish, or stop it by name first"
+            )
+        stopped = mark_runs_replaced(service, runs, tx.now_ns, "stopped") if runs else service
+        if not service.is_stopped and service.spec.is_continuous:
+            stopped = as_stopped(stopped, tx.now_ns)
+        if stopped is not service:
+            tx.update(stopped)
+            changed.append(stopped)
+    return _respond(changed, services)
+
+
+def _awaiting_promotion_error(name: str) -> CallError:
+    return failed_precondition(
+        f"service {name!r} is awaiting promotion; first run 'skep service promote {name}' or "
+        f"'skep service abort {name}'"
+    )
+
+
+def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service]) -> None:
+    """Pause the updates of a stack and of these services, if one of them waits for its budget."""
+    blocked = next((service.name for service in services if service.budget_wait), "")
+    if not blocked:
+        return
+    reason = f"{blocked} was stopped while waiting for its disruption budget"
+    paused = {"reason": reason, "message": f"paused because {reason}", "finished_at_ns": tx.now_ns}
+    rows: list[Stack | Service] = [stack, *services]
+    for row in rows:
+        if row.update is not None and row.update.state.is_active:
+            is_rollback = row.update.state.is_rollback
+            state = UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED
+            tx.update(replace(row, update=replace(row.update, state=state, **paused)))
+
+
+def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
+    """Start stopped services, and the stopped services that they require.
+
+    As in Compose, this includes services that have exited and are not restarted by their policy.
+    One that exited successfully runs again only if the request names it.
+
+    Raises:
+        CallError: A service does not exist, or is a job without a schedule.
+    """
+    stack, services = _select(tx, request)
+    _reject_jobs(service for service in services if request.services and not service.spec.schedule)
+    needs: dict[str, list[str]] = {}
+    for dependency in stack.spec.dependencies:
+        if dependency.is_required:
+            needs.setdefault(dependency.service, []).append(dependency.on)
+    names = [service.name for service in services]
+    for name in names:
+        names += needs.pop(name, [])
+    required = set(names)
+    named = {service.name for service in services if request.services}
+    changed = []
+    for service in (row for row in _services_of(tx, stack) if row.name in required):
+        state = _exit_state(tx, service)
+        if state is TaskState.FAILED or (state is TaskState.COMPLETE and service.name in named):
+            changed.append(_as_restarted(tx, service))
+        elif service.is_stopped:
+            changed.append(as_started(service, tx.now_ns))
+    for service in changed:
+        tx.update(service)
+    return _respond(changed, services)
+
+
+def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
+    """Replace the tasks of services with rolling updates, and start stopped services.
+
+    Jobs never run, and a one-shot service runs again only if the request names it.
+
+    Raises:
+        CallError: A service does not exist or is a job.
+    """
+    stack, services = _select(tx, request)
+    _reject_jobs(services if request.services else ())
+    names = {service.name for service in services}
+    dependents = {
+        item.service for item in stack.spec.dependencies if item.is_restarted and item.on in names
+    }
+    changed = []
+    for service in _services_of(tx, stack):
+        is_named = bool(request.services) and service.name in names
+        if service.name not in names and (service.name not in dependents or service.is_stopped):
+            continue
+        if service.spec.mode.is_job or (not is_named and _has_run_once(tx, service)):
+            restarted = as_started(service, tx.now_ns)
+        else:
+            restarted = _as_restarted(tx, service)
+        if restarted is not service:
+            tx.update(restarted)
+            changed.append(restarted)
+    return _respond(changed, services)
+
+
+def _as_restarted(tx: Transaction, service: Service) -> Service:
+    """Return the service with a revision that replaces its tasks, queued for its turn."""
+    spec = with_value(service.spec, "task.force_update", service.spec.task.force_update + 1)
+    return replace(revisions.change(tx, service, spec), queued_at_ns=tx.now_ns)
+
+
+def _exit_state(tx: Transaction, service: Service) -> TaskState | None:
+    """Return the state of a service's last task, or None if it is a job or should have tasks."""
+    tasks = tuple(tx.tasks_of_service(service.id))
+    if service.spec.mode.is_job or not tasks or any(task.is_wanted for task in tasks):
+        return None
+    if service.spec.mode.is_counted and not service.spec.replicas:
+        return None
+    return max(tasks, key=lambda task: task.created_at_ns).status.state
+
+
+def _has_run_once(tx: Transaction, service: Service) -> bool:
+    """Return whether a service has completed and is not meant to run again."""
+    return service_view(tx, replace(service, is_stopped=False)).phase is Phase.COMPLETED
+
+
+def _reject_jobs(services: Iterable[Service]) -> None:
+    for service in services:
+        if service.spec.mode.is_job:
+            raise failed_precondition(
+                f"{service.name!r} is a job; to run it, use: skep job run {service.name}"
+            )
+
+
+def _services_of(tx: Transaction, stack: Stack) -> list[Service]:
+    rows = (row for row in tx.all(Service) if row.stack_id == stack.id and not row.is_removing)
+    return sorted(rows, key=lambda row: row.name)
+
+
+def _select(
+    tx: Transaction, request: StackServicesRequest, *, allow_update: bool = False
+) -> tuple[Stack, list[Service]]:
+    """Return the stack and the requested services."""
+    stack = find(tx, Stack, request.ref)
+    if stack.is_removing:
+        raise failed_precondition(f"stack {stack.name!r} is being removed")
+    if stack.update is not None and stack.update.state.is_active and not allow_update:
+        for name in stack.update.awaiting_promotion:
+            raise _awaiting_promotion_error(name)
+        raise failed_precondition(
+            f"stack {stack.name!r} is being updated; wait for the update to finish: skep stack "
+            f"wait {stack.name}"
+        )
+    by_name = {service.name: service for service in _services_of(tx, stack)}
+    selected: dict[str, Service] = {}
+    for name in request.services:
+        service = by_name.get(f"{stack.name}_{name}") or by_name.get(name)
+        if service is None:
+            available = ", ".join(full.removeprefix(f"{stack.name}_") for full in by_name)
+            raise CallError(
+                Code.NOT_FOUND,
+                f"service {name[:SHOWN_CHARACTERS]!r} not found in stack {stack.name}; available "
+                f"services: {available or 'none'}",
+            )
+        selected[service.name] = service
+    return stack, list((selected or by_name).values())
+
+
+def _respond(changed: list[Service], selected: list[Service]) -> StackServicesResponse:
+    names = tuple(service.name for service in changed)
+    unchanged = sorted({service.name for service in selected} - set(names))
+    return StackServicesResponse(changed=names, unchanged=tuple(unchanged))

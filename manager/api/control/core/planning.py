@@ -1,0 +1,244 @@
+"""Plans a stack deploy by running the real deploy code on a copy of the state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from graphlib import TopologicalSorter
+
+from skep.domain.base import TaskId, replace
+from skep.domain.members import keeps_members_up
+from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
+from skep.domain.messages.planning import (
+    PlannedChange,
+    PlannedService,
+    PlanStackRequest,
+    PlanStackResponse,
+)
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Config, Object, Secret, Service, Task, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import ServiceChange
+from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
+from skep.domain.spec.storage import FileReference
+from skep.manager.api.control.core.stacks import deploy_stack
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.availability import is_available
+from skep.manager.orchestration.orchestrator.core.disruptions import find_violation
+from skep.manager.orchestration.orchestrator.core.progress import effective_order
+from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
+from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.place import NO_PORT_YET, count_loads, place
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.services.revisions import needs_new_tasks
+from skep.manager.workloads.resources.core.files import create_config, create_secret
+from skep.manager.workloads.stacks.core.partial_rollback import with_rollback_notes
+from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
+
+NewId = Callable[[], str]
+
+
+def plan_stack(
+    tx: Transaction,
+    request: PlanStackRequest,
+    new_id: NewId,
+    authorize: Callable[[], None] = lambda: None,
+    survey: PathSurvey = NO_SURVEY,
+) -> PlanStackResponse:
+    """Deploy a stack in a transaction that is never committed, and return the changes.
+
+    `authorize` checks the transaction before tasks are placed. Raises the same errors as
+    `deploy_stack`.
+    """
+    before = {service.name: service for service in tx.all(Service)}
+    deploy = replace(request.deploy, spec=_create_files(tx, request, new_id))
+    old = tx.named(Stack, deploy.spec.name)
+    response = deploy_stack(tx, deploy, new_id, survey, is_plan=True)
+    authorize()
+    written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
+    update = None if not written else response.stack.update
+    changes = {} if update is None else {change.name: change for change in update.services}
+    planned = {
+        name: _plan_service(tx, before.get(name), change)
+        for name, change in changes.items()
+        if name in (*response.created, *response.updated) or change.is_restarted
+    }
+    # Dependencies are updated first.
+    order = _sort_by_dependencies(response.stack.spec, planned)
+    ordered = [planned.get(name) or _unchanged(tx, name) for name in order]
+    unplaced = _simulate_placement(
+        tx, [item.name for item in ordered if item.change in _CHANGES_WITH_TASKS]
+    )
+    services = [replace(item, **unplaced.get(item.name, {})) for item in ordered]
+    services = [with_rollback_notes(tx, old, service) for service in services]
+    services += [
+        PlannedService(name=name, change=PlannedChange.REMOVE, old=before[name].spec)
+        for name in response.removed
+    ]
+    created = (
+        after.name for old, after in tx.rows() if old is None and isinstance(after, Config | Secret)
+    )
+    return PlanStackResponse(
+        services=tuple(services),
+        networks_created=response.networks_created,
+        files_created=tuple(sorted(created)),
+        kept=response.kept,
+        reuses_images=deploy.keep_images or deploy.promotion is not None,
+        is_isolated=deploy.preview is not None,
+        renamed=response.renamed,
+        path_notes=response.path_notes,
+        backup_notes=response.backup_notes,
+        mounts=response.mounts,
+        is_changed=any(old != after for old, after in written if isinstance(after, Stack))
+        or any(item.change is not PlannedChange.NONE for item in services),
+    )
+
+
+_CHANGES_WITH_TASKS = (
+    PlannedChange.CREATE,
+    PlannedChange.REPLACE,
+    PlannedChange.RESTART,
+    PlannedChange.RUN,
+    PlannedChange.ADJUST,
+)
+
+
+def _only_records_paths(before: Object | None, after: Object | None) -> bool:
+    """Return whether a write only updates where a stack's host paths were found."""
+    if not (isinstance(before, Stack) and isinstance(after, Stack)):
+        return False
+    restamped = replace(before, version=after.version, updated_at_ns=after.updated_at_ns)
+    return before.host_paths != after.host_paths and after == replace(
+        restamped, host_paths=after.host_paths
+    )
+
+
+def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> StackSpec:
+    """Create the request's configs and secrets, and return a spec with their versioned names."""
+    spec = request.deploy.spec
+    stack, names = spec.name, dict[tuple[str, str], str]()
+    for config in request.configs:
+        config_request = CreateConfigRequest(
+            request_id="", spec=config, stack=stack, is_versioned=True
+        )
+        names["config", config.name] = create_config(tx, config_request, new_id).config.name
+    for secret in request.secrets:
+        secret_request = CreateSecretRequest(
+            request_id="", spec=secret, stack=stack, is_versioned=True
+        )
+        names["secret", secret.name] = create_secret(tx, secret_request, new_id).name
+
+    def rename_files(kind: str, uses: Sequence[FileReference]) -> tuple[FileReference, ...]:
+        found = ((use, names.get((kind, use.name), use.name)) for use in uses)
+        return tuple(
+            use if use.name == name else replace(use, name=name, target=use.target or use.name)
+            for use, name in found
+        )
+
+    def with_versioned_names(spec: ServiceSpec) -> ServiceSpec:
+        run = spec.task.run
+        run = replace(
+            run,
+            configs=rename_files("config", run.configs),
+            secrets=rename_files("secret", run.secrets),
+        )
+        return replace(spec, task=replace(spec.task, run=run))
+
+    return replace(spec, services=tuple(map(with_versioned_names, spec.services)))
+
+
+def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -> PlannedService:
+    service = tx.named(Service, change.name)
+    assert service is not None, change
+    spec, update = service.spec, service.update
+    if spec.mode.is_job:
+        has_run = old is None or old.job is None or service.job != old.job
+        kind = PlannedChange.RUN if has_run else PlannedChange.ADJUST
+    elif old is None:
+        kind = PlannedChange.CREATE
+    elif change.is_restarted:
+        kind = PlannedChange.RESTART
+    else:
+        is_replaced = needs_new_tasks(old.spec, spec)
+        kind = PlannedChange.REPLACE if is_replaced else PlannedChange.ADJUST
+    is_replacing = kind in (PlannedChange.REPLACE, PlannedChange.RESTART)
+    batch_size = spec.update.parallelism or spec.replicas
+    is_all_at_once = spec.replicas <= batch_size and not keeps_members_up(spec)
+    is_stopped_first = update is None or update.policy.order is not UpdateOrder.START_FIRST
+    return PlannedService(
+        name=change.name,
+        change=kind,
+        old=None if old is None else old.spec,
+        new=spec,
+        is_interrupted=is_replacing and is_stopped_first and is_all_at_once,
+        is_canary=kind is PlannedChange.REPLACE and service.canary is not None,
+        budget_wait=_predict_budget_wait(tx, service) if is_replacing else "",
+    )
+
+
+def _predict_budget_wait(tx: Transaction, service: Service) -> str:
+    """Return why the budget would keep a service's update waiting now, or "" if it would not."""
+    snapshot = read_snapshot(tx, service, tx.now_ns)
+    policy = service.spec.update if service.update is None else service.update.policy
+    if snapshot.budget() is None or effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
+        return ""
+    serving = [task for task in snapshot.tasks if is_available(snapshot, task)]
+    return find_violation(snapshot, sorted(serving, key=lambda task: task.slot)[:1])
+
+
+def _unchanged(tx: Transaction, name: str) -> PlannedService:
+    service = tx.named(Service, name)
+    old = None if service is None else service.spec
+    return PlannedService(name=name, change=PlannedChange.NONE, old=old, new=old)
+
+
+def _sort_by_dependencies(spec: StackSpec, planned: dict[str, PlannedService]) -> list[str]:
+    """Return service names in update order, and set `waits_for` on each planned service."""
+    dependencies: dict[str, list[str]] = {item.name: [] for item in spec.services}
+    for item in spec.dependencies:
+        if item.service in dependencies and item.on in dependencies:
+            dependencies[item.service].append(item.on)
+    for name, plan in planned.items():
+        gated = plan.change in (PlannedChange.CREATE, PlannedChange.REPLACE, PlannedChange.RUN)
+        if gated or plan.change is PlannedChange.RESTART:
+            waits_for = tuple(on for on in dependencies[name] if on in planned)
+            planned[name] = replace(plan, waits_for=waits_for)
+    return list(TopologicalSorter(dependencies).static_order())
+
+
+def _simulate_placement(
+    tx: Transaction, names: Sequence[str]
+) -> Mapping[str, dict[str, int | str]]:
+    """Count each service's total and unschedulable tasks, assuming that old tasks have stopped."""
+    services = [row for name in names if (row := tx.named(Service, name)) is not None]
+    changing = {service.id: service for service in services}
+    loads = loads_by_node({node.id: node for node in tx.all(Node)})
+    requirements = RequirementsReader(tx)
+    other_tasks = (task for task in tx.all(Task) if task.service_id not in changing)
+    count_loads(loads, other_tasks, requirements.without_storage, tx.now_ns)
+    tasks = [task for service in services for task in _desired_tasks(tx, service)]
+    results: dict[str, dict[str, int | str]] = {
+        service.name: {"tasks": 0, "unplaced": 0} for service in services
+    }
+    for placement in place(tasks, loads, requirements.read, VolumeLocations(tx.all(Volume), loads)):
+        result = results[placement.task.service_name]
+        result["tasks"] = int(result["tasks"]) + 1
+        if placement.node_id is None and placement.problem is not NO_PORT_YET:
+            result["unplaced"] = int(result["unplaced"]) + 1
+            result["problem"] = "" if placement.problem is None else placement.problem.text
+    return results
+
+
+def _desired_tasks(tx: Transaction, service: Service) -> Iterator[Task]:
+    """Yield a task for each slot.
+
+    Global services are skipped, because their tasks go only to eligible nodes anyway.
+    """
+    if not service.spec.mode.is_counted or service.spec.schedule is not None:
+        return
+    snapshot = read_snapshot(tx, service, tx.now_ns)
+    for number in range(service.spec.replicas):
+        slot = number if service.spec.mode.is_job else number + 1
+        new = snapshot.new_task(slot, service.task_revision)
+        # Each task needs a unique ID, although none is stored.
+        yield replace(new, id=TaskId(f"{service.id}.{slot}"))

@@ -1,0 +1,384 @@
+"""Creates, updates and removes services."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from skep.domain.base import ServiceId, StackId, TaskId, replace
+from skep.domain.checks.service import check_service
+from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
+from skep.domain.messages.control import (
+    CreateServiceRequest,
+    PauseJobRequest,
+    RemoveRequest,
+    RemoveResponse,
+    RestartTaskRequest,
+    RollbackServiceRequest,
+    RunJobRequest,
+    RunJobResponse,
+    UpdateServiceRequest,
+)
+from skep.domain.releases import with_preserved_fields
+from skep.domain.revisions import find_previous_release, is_same_release
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.states import DesiredState, desired_order
+from skep.domain.spec.jobs import JobStatus, Overlap
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.stacklabel import labeled_stack
+from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.manager.api.control.core import autoscale
+from skep.manager.api.control.core.backups import check_backups
+from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
+from skep.manager.orchestration.orchestrator.core.plan import Decision
+from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
+from skep.manager.orchestration.orchestrator.core.slots import is_running, sort_by_age
+from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.canary import abort
+from skep.manager.orchestration.services.canary_status import select_track
+from skep.manager.orchestration.services.oneoffs import runs_of
+from skep.manager.orchestration.services.runs import (
+    add_run,
+    is_making_progress,
+    replace_active_runs,
+    supersede_runs,
+)
+from skep.manager.orchestration.services.scaling import with_count_of
+from skep.manager.workloads.resources.core.canary import check_not_withdrawn, check_release
+from skep.manager.workloads.resources.core.checks import (
+    check_name_free,
+    check_version,
+    mark_removed,
+)
+from skep.manager.workloads.resources.core.files import check_files, with_ids
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.members import check_members
+from skep.manager.workloads.resources.core.networks import check_network_refs
+from skep.manager.workloads.resources.core.volumes import with_drivers
+from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
+from skep.manager.workloads.stacks.core.stack_updates import restart_dependents
+
+NewId = Callable[[], str]
+
+
+def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId) -> Service:
+    """Create a service.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The name or a published port is already in use.
+    """
+    check_service(request.spec)
+    autoscale.check_count(request.spec, unchanged=1)
+    check_network_refs(tx, {"spec": request.spec})
+    check_published(tx, {"spec": request.spec})
+    stack = request.stack or labeled_stack(request.spec.labels)
+    _check_group(request.spec, stack)
+    spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
+    spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
+    check_members(tx, stack, {"spec": spec})
+    check_backups(tx, stack, {"spec": spec})
+    stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
+    return add_service(tx, spec, new_id, stack_id, "spec")
+
+
+def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId) -> Service:
+    """Update a service's spec.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The service does not exist, or the update conflicts with the current state.
+    """
+    check_service(request.spec)
+    service = find(tx, Service, request.ref)
+    check_version(service, request.version)
+    if request.spec.name != service.name:
+        raise Rejected(f"spec.name: cannot rename service {service.name!r}", field="spec.name")
+    check_network_refs(tx, {"spec": request.spec})
+    check_published(tx, {"spec": request.spec})
+    spec = with_preserved_fields(request.spec, service.spec)
+    spec = autoscale.with_requested_count(spec, service.spec, request.spec.replicas)
+    stack = revisions.stack_name(tx, service)
+    _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
+    spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
+    spec = _with_fencing(tx, spec, service.spec)
+    check_members(tx, stack, {"spec": spec})
+    check_backups(tx, stack, {"spec": spec})
+    if request.stack:
+        write_spec(tx, request.stack, spec, new_id)
+        service = find(tx, Service, service.id)
+    changed = change_service(tx, service, spec)
+    check_not_withdrawn(tx, service, changed)
+    restart_dependents(tx, service)
+    return changed
+
+
+def _check_group(spec: ServiceSpec, stack: str) -> None:
+    if spec.disruption_budget is not None and spec.disruption_budget.group and not stack:
+        raise invalid_field(
+            "spec.disruption_budget.group",
+            "a group is shared by the services of a stack, and this service is not in a stack",
+        )
+
+
+def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Return the spec with its default fencing settings.
+
+    The defaults are re-evaluated only if the update replaces tasks or changes the fencing opt-out.
+    Scaling and forced restarts keep the current settings.
+    """
+    old, new = without_default_fencing(current), without_default_fencing(spec)
+    is_release = revisions.needs_new_tasks(with_preserved_fields(old, new), new)
+    has_new_opt_out = (old.fencing, old.update.order) != (new.fencing, new.update.order)
+    if is_release or has_new_opt_out:
+        return with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
+    return with_fencing_of(spec, current)
+
+
+def remove_service(tx: Transaction, request: RemoveRequest, new_id: NewId) -> RemoveResponse:
+    """Mark a service for removal. It is deleted once its tasks have stopped."""
+    service = find(tx, Service, request.ref)
+    if request.stack and not service.is_removing and service.one_off is None:
+        forget_service(tx, request.stack, service, new_id)
+        service = find(tx, Service, service.id)
+    for row in (service, *runs_of(tx, service)):
+        mark_removed(tx, row)
+    return RemoveResponse(id=service.id, name=service.name)
+
+
+def remove_task(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
+    """Stop a task so that its slot gets a replacement.
+
+    A terminated task is deleted instead, unless the orchestrator has not yet handled its exit.
+    """
+    task = find(tx, Task, request.ref)
+    is_live = task.node_id is not None and not task.is_terminal
+    # A live task keeps its slot until it has stopped, so that its replacement waits for it.
+    desired = DesiredState.SHUTDOWN if is_live else DesiredState.REMOVE
+    is_done = task.is_terminal and task.is_wanted
+    if not is_done and desired_order(task.desired_state) < desired_order(desired):
+        tx.update(replace(task, desired_state=desired))
+    return RemoveResponse(id=task.id, name=task.name)
+
+
+def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) -> Task:
+    """Replace a task.
+
+    For a running task, the replacement is prepared first and then takes over the slot (see
+    `continue_restart`).
+
+    Returns:
+        The replacement, or the original task if it is stopped immediately.
+    """
+    task = find(tx, Task, request.ref)
+    service = tx.get(Service, task.service_id)
+    for other in tuple(tx.tasks_of_service(task.service_id)):
+        if other.destination_id is not None and other.id != task.id:
+            # Rebalancing may abandon its provisional task, so a restart cannot rely on it.
+            decision = Decision()
+            decision.discard_provisional(other, "a task is being restarted")
+            tx.update(decision.updated[other.id])
+    tasks = select_track(tx, task, tx.tasks_of_service(task.service_id))
+    slot_tasks = sort_by_age(
+        candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
+    )
+    is_job = service is None or service.spec.mode.is_job
+    if is_running(task) and not is_job and slot_tasks[-1].id != task.id:
+        # The task is already being replaced.
+        return slot_tasks[-1]
+    if not is_running(task) or is_job or len(slot_tasks) > 1:
+        # If the slot has several desired tasks, its previous task has not been stopped yet.
+        if reason := describe_violation(tx, [task], tx.now_ns):
+            raise failed_precondition(f"{reason}; try again once its predecessor has stopped")
+        remove_task(tx, RemoveRequest(request_id=request.request_id, ref=task.id))
+        return task
+    new = Task(
+        id=TaskId(new_id()),
+        namespace=task.namespace,
+        service_id=task.service_id,
+        service_name=task.service_name,
+        revision=task.revision,
+        slot=task.slot,
+        pinned_node_id=task.pinned_node_id,
+        desired_state=DesiredState.READY,
+        start_at_ns=REPLACE_IN_PLACE_NS,
+    )
+    tx.create(new)
+    return new
+
+
+def add_service(
+    tx: Transaction, spec: ServiceSpec, new_id: NewId, stack_id: StackId | None, field: str
+) -> Service:
+    """Store a new service and its first revision."""
+    check_name_free(tx, Service, spec.name, field)
+    service = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack_id)
+    autoscale.check_retained_volumes(tx, service, spec, field, is_new=True)
+    revisions.create(tx, service)
+    return service
+
+
+def change_service(
+    tx: Transaction,
+    service: Service,
+    spec: ServiceSpec,
+    field: str = "spec",
+    *,
+    start_run: bool = True,
+) -> Service:
+    """Store a new spec for a service.
+
+    An identical spec changes nothing, except that it resumes a paused update. For a job,
+    `start_run` also starts a run. It is false for a rollback.
+
+    Raises:
+        CallError: The service is being removed, or the spec changes its mode.
+        Rejected: The spec cannot be released with its canary or blue-green strategy.
+    """
+    if service.is_removing:
+        raise failed_precondition(f"service {service.name!r} is being removed")
+    if spec.mode is not service.spec.mode:
+        raise failed_precondition(
+            f"cannot change the mode of service {service.name!r} from '{service.spec.mode.value}' "
+            f"to '{spec.mode.value}'; remove the service and create it again",
+            f"{field}.mode",
+        )
+    autoscale.check_retained_volumes(tx, service, spec, field)
+    changed = revisions.change(tx, service, spec, start_run=start_run, is_rollback=not start_run)
+    check_release(tx, service, changed, field)
+    return changed
+
+
+def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Service:
+    """Roll a service back to the spec of an earlier revision.
+
+    Raises:
+        CallError: The revision does not exist or matches the current spec, another service
+            publishes one of its ports, or an object that it uses has been removed.
+    """
+    service = find(tx, Service, request.ref)
+    check_version(service, request.version)
+    if service.is_removing:
+        raise failed_precondition(f"service {service.name!r} is being removed")
+    number = request.revision
+    is_to_stable = service.update is not None and number in (None, service.update.base_revision)
+    if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
+        # Otherwise, a stack update would go on to release the services that depend on this one.
+        return abort(tx, service, f"aborted by {author_of(tx)}")
+    if number is None:
+        number = find_previous_release(service, tx.revisions_of(service.id))
+    if number is None:
+        raise failed_precondition(
+            f"service {service.name!r} has no previous spec to roll back to; specify a revision "
+            "from its history"
+        )
+    row = tx.get(Revision, revision_id(service.id, number))
+    if row is None:
+        available = sorted(revision.number for revision in tx.revisions_of(service.id))
+        raise CallError(
+            Code.NOT_FOUND,
+            f"service {service.name!r} has no revision {number}; available revisions: "
+            f"{', '.join(map(str, available))}",
+            {"field": "revision"},
+        )
+    if is_same_release(row.spec, service.spec):
+        raise failed_precondition(
+            f"revision {number} of service {service.name!r} is identical to the current spec"
+        )
+    check_network_refs(tx, {"revision": row.spec})
+    check_files(tx, {"revision": row.spec})
+    autoscale.check_retained_volumes(tx, service, row.spec, "revision")
+    check_published(tx, {"revision": row.spec})
+    restored = with_count_of(tx, row.spec, service.spec)
+    check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
+    rolled_back = revisions.roll_back(
+        tx, service, row, "manually requested rollback", automatic=False
+    )
+    check_not_withdrawn(tx, service, rolled_back)
+    restart_dependents(tx, service)
+    return rolled_back
+
+
+def check_published(
+    tx: Transaction, specs: Mapping[str, ServiceSpec], ignored: Iterable[str] = ()
+) -> None:
+    """Reject specs that publish a port that another service already uses.
+
+    Specs in the same request may hand ports over to each other.
+
+    Args:
+        tx: The transaction to check against.
+        specs: The specs, keyed by their field path in the request.
+        ignored: Names of services whose ports count as free.
+
+    Raises:
+        CallError: A port is already in use.
+    """
+    publishers = revisions.find_publishers(tx, specs.values(), ignored)
+    for field, spec in specs.items():
+        conflict = revisions.find_port_conflict(spec, publishers)
+        if conflict is not None:
+            path = f"{field}.ports[{conflict[0]}].published"
+            raise already_exists(f"{path}: {conflict[1]}", path)
+
+
+def run_job(tx: Transaction, request: RunJobRequest) -> RunJobResponse:
+    """Start a run of a job now.
+
+    If the job forbids concurrent runs, the new run replaces a stuck run. If an active run is making
+    progress, an exclusive job queues the new run, and any other job rejects it.
+
+    Raises:
+        CallError: The service is not a job, is being removed, or has a conflicting active run.
+    """
+    service, job = _find_job(tx, request.ref)
+    schedule = service.spec.schedule
+    overlap = schedule.overlap if schedule is not None else Overlap.FORBID
+    if service.spec.task.is_exclusive and overlap is not Overlap.REPLACE:
+        return _store_run(tx, supersede_runs(service, tx.now_ns))
+    tasks = list(tx.tasks_of_service(service.id))
+    for run in job.active if overlap is Overlap.FORBID else ():
+        if is_making_progress(run, [task for task in tasks if task.run == run.number], tx.now_ns):
+            raise failed_precondition(
+                f"run {run.number} of job {service.name!r} is still active; wait for it to "
+                f"finish, or replace it: skep service update --force {service.name}"
+            )
+    if overlap is not Overlap.ALLOW:
+        service = replace_active_runs(service, tx.now_ns)
+    return _store_run(tx, add_run(service, tx.now_ns))
+
+
+def _store_run(tx: Transaction, service: Service) -> RunJobResponse:
+    """Store a job with its new run and return the response."""
+    assert service.job is not None
+    tx.update(service)
+    return RunJobResponse(service_id=service.id, name=service.name, run=service.job.runs[-1].number)
+
+
+def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
+    """Pause or resume a job's schedule without affecting active runs.
+
+    Raises:
+        CallError: The service is not a scheduled job.
+    """
+    service, job = _find_job(tx, request.ref)
+    if service.spec.schedule is None:
+        raise failed_precondition(f"job {service.name!r} has no schedule")
+    changed = replace(service, job=replace(job, is_paused=request.is_paused, next_ns=None))
+    if job.is_paused is not request.is_paused:
+        tx.update(changed)
+    return changed
+
+
+def _find_job(tx: Transaction, ref: str) -> tuple[Service, JobStatus]:
+    service = find(tx, Service, ref)
+    if not service.spec.mode.is_job:
+        raise failed_precondition(
+            f"service {service.name!r} is not a job: its mode is '{service.spec.mode.value}'"
+        )
+    if service.is_removing:
+        raise failed_precondition(f"job {service.name!r} is being removed")
+    return service, service.job or JobStatus()

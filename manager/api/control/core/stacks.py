@@ -1,0 +1,413 @@
+"""Deploys and removes stacks. Each operation is one transaction, so it is never half applied."""
+
+from __future__ import annotations
+
+from skep.domain.base import StackId, pairs, replace
+from skep.domain.checks.service import check_stack
+from skep.domain.fencing import with_default_fencing
+from skep.domain.messages.control import (
+    DeployStackRequest,
+    DeployStackResponse,
+    RemoveRequest,
+    RemoveResponse,
+    ScaledDown,
+)
+from skep.domain.options.option import with_value
+from skep.domain.releases import (
+    step_jobs,
+    with_preserved_fields,
+    with_releases_of,
+    with_restart_default_of,
+)
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.manager.api.control.core.backups import check_backups
+from skep.manager.api.control.core.services import (
+    NewId,
+    add_service,
+    change_service,
+    check_published,
+)
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import failed_images
+from skep.manager.orchestration.services.canary_status import revision_to_restore
+from skep.manager.orchestration.services.revisions import has_run
+from skep.manager.orchestration.services.runs import retry_job
+from skep.manager.orchestration.services.scaling import with_count_of
+from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.resources.core.checks import check_in_stack
+from skep.manager.workloads.resources.core.files import with_ids
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.members import check_members
+from skep.manager.workloads.resources.core.networks import (
+    check_network_refs,
+    deploy_networks,
+)
+from skep.manager.workloads.resources.core.stack_revisions import (
+    add_revision,
+    check_git_commit,
+    revisions_of,
+)
+from skep.manager.workloads.resources.core.volumes import with_drivers
+from skep.manager.workloads.stacks.core import (
+    docker_stacks,
+    foreign_volumes,
+    partial_deploy,
+    partial_rollback,
+    previews,
+    project_mounts,
+    removal,
+    renames,
+    stack_changes,
+    stack_updates,
+)
+from skep.manager.workloads.stacks.core.host_paths import HostPathChecker
+from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
+
+
+def deploy_stack(
+    tx: Transaction,
+    request: DeployStackRequest,
+    new_id: NewId,
+    survey: PathSurvey = NO_SURVEY,
+    *,
+    is_plan: bool = False,
+) -> DeployStackResponse:
+    """Deploy a stack.
+
+    Services that are no longer in the spec are removed if pruning was requested, and are listed in
+    the response otherwise. Pruning also removes unused networks. Unused configs and secrets from
+    earlier deploys are removed.
+
+    All specs are written at once so that they are fully validated. `hold_back` then defers the
+    services that must wait for their dependencies.
+
+    With `is_plan`, the content of the project directory does not have to be uploaded yet.
+    """
+    selected = {spec.name for spec in request.spec.services}
+    request = replace(request, spec=partial_deploy.whole_spec(tx, request))
+    check_stack(request.spec)
+    host_paths = HostPathChecker(tx, request, survey)
+    request = replace(request, spec=replace(request.spec, created_paths=()))
+    check_git_commit(request.git_commit)
+    resolved, mounts = project_mounts.resolve_mounts(
+        tx, request.spec, in_place=host_paths.in_place, is_plan=is_plan
+    )
+    request = replace(request, spec=resolved)
+    request, preview_notes = previews.isolate(tx, request)
+    old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
+    previews.check(tx, old, request)
+    if request.reject_downgrade:
+        partial_rollback.reject_downgrades(tx, old, request.spec)
+    unchecked = _find_unchecked_specs(tx, old, request)
+    for stored in unchecked:
+        _check_unchecked_jobs(tx, stored)
+    project_mounts.record_roots(tx, request.spec, new_id)
+    request = replace(
+        request, spec=_complete_spec(tx, request), rollback_to=_find_restored(tx, old, request)
+    )
+    specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
+    orphans = _find_orphans(tx, request.spec)
+    # Pruned services release their ports, for example to a renamed service.
+    check_published(tx, specs, ignored=[service.name for service in orphans if request.prune])
+    if old is not None and old.is_removing:
+        raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
+    names = tuple(sorted(service.name for service in orphans))
+    steps = _step_job_names(old)
+    removed = tuple(name for name in names if request.prune or name in steps)
+    written = {at: s for at, s in specs.items() if s.name in selected or not request.is_partial}
+    check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.is_rollback)
+    backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
+    if not request.is_rollback:
+        foreign_volumes.check(tx, request.spec.name, written, survey)
+        renames.reject_circular_handovers(tx, request.spec)
+    renamed = renames.find_renames(tx, request.spec, orphans)
+    renamed = renames.apply_renames(tx, request.spec, renamed, removed)
+    is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
+    stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
+    is_changed = stack is not old
+    if old is not None and request.is_rollback:
+        _mark_abandoned_images(tx, old, request.spec)
+    stack = previews.extend_lifetime(tx, stack, request)
+    networks_created = deploy_networks(tx, request.spec, stack, new_id)
+    check_network_refs(tx, specs)
+    writer = _ServiceWriter(tx, stack, request, new_id)
+    for field, spec in written.items():
+        writer.write(spec, field)
+    if is_changed or writer.before or removed or _is_unfinished(stack):
+        for spec in request.spec.services:
+            stack_changes.hand_over_ports(tx, spec, removed)
+        update = stack_updates.start_update(tx, stack, writer.before, removed, request)
+        stack = replace(stack, update=update)
+        tx.update(stack)
+    stack, path_notes = host_paths.apply(stack)
+    return DeployStackResponse(
+        stack=stack,
+        path_notes=path_notes,
+        backup_notes=backup_notes,
+        created=tuple(writer.created),
+        updated=tuple(writer.updated),
+        unchanged=tuple(writer.unchanged),
+        removed=removed,
+        kept=tuple(name for name in names if name not in removed),
+        networks_created=tuple(networks_created),
+        scaled_down=tuple(writer.scaled_down),
+        jobs_kept=tuple(writer.jobs_kept),
+        preview_notes=preview_notes,
+        mounts=mounts,
+        renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
+    )
+
+
+def _mark_abandoned_images(tx: Transaction, old: Stack, restored: StackSpec) -> None:
+    """Mark the images that a rollback replaces as failed."""
+    live = (tx.named(Service, spec.name) for spec in old.spec.services)
+    abandoned = (*old.spec.services, *(service.spec for service in live if service))
+    failure = f"revision {old.revision} was rolled back"
+    failed_images.mark_failed(tx, old.name, abandoned, restored.services, failure)
+
+
+def _find_unchecked_specs(
+    tx: Transaction, old: Stack | None, request: DeployStackRequest
+) -> list[StackSpec]:
+    """Return the specs in a rollback that may never have been authorized."""
+    if old is None or not request.is_rollback:
+        return []
+    target = _without_digests(request.spec)
+    unchecked = (row.spec for row in revisions_of(tx, old) if not row.is_checked)
+    return [spec for spec in unchecked if _without_digests(spec) == target]
+
+
+def _find_restored(tx: Transaction, old: Stack | None, request: DeployStackRequest) -> int:
+    """Return the number of the revision that a rollback restores, or 0 if there is none."""
+    if old is None or not request.is_rollback:
+        return 0
+    target = _without_digests(request.spec)
+    rows = [row for row in revisions_of(tx, old) if _without_digests(row.spec) == target]
+    rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != request.spec))
+    return rows[0].number if rows else 0
+
+
+def _without_digests(stack: StackSpec) -> StackSpec:
+    """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
+    services = (with_value(spec, "task.run.image_digest", "") for spec in stack.services)
+    return replace(stack, services=tuple(services))
+
+
+def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
+    """Reject a job spec that has never run and requires admin permissions.
+
+    An admin who rolls back to such a spec is not its author, so the admin's permissions do not
+    apply.
+
+    Raises:
+        CallError: The spec is not allowed for a deployer of the stack.
+    """
+    deployer = permissions.stack_deployer(stack.name)
+    for spec in stack.services:
+        job = tx.named(Service, spec.name)
+        if job is not None and spec.mode.is_job and not has_run(tx, job, spec):
+            permissions.check_service(tx, deployer, job, replace(job, spec=spec))
+
+
+def _is_unfinished(stack: Stack) -> bool:
+    """Return whether the stack's last update failed.
+
+    Deploying the same spec then retries the update, or accepts the rolled-back state as the desired
+    state.
+    """
+    state = None if stack.update is None else stack.update.state
+    return state is UpdateState.ROLLBACK_COMPLETED or (state is not None and state.is_paused)
+
+
+class _ServiceWriter:
+    """Writes the services of a stack and records the outcome for each.
+
+    `before` maps each changed service to its previous revision, or to None if it is new.
+    """
+
+    def __init__(
+        self, tx: Transaction, stack: Stack, request: DeployStackRequest, new_id: NewId
+    ) -> None:
+        self.before: dict[str, int | None] = {}
+        self.created: list[str] = []
+        self.updated: list[str] = []
+        self.unchanged: list[str] = []
+        self.jobs_kept: list[str] = []
+        self.scaled_down: list[ScaledDown] = []
+        self._tx = tx
+        self._stack = stack
+        self._new_id = new_id
+        self._is_rollback = request.is_rollback
+        update = stack.update
+        is_same = update is not None and update.revision == stack.revision
+        self._waiting = {
+            change.name
+            for change in (update.services if update is not None and is_same else ())
+            if change.is_waiting and update is not None and update.state is UpdateState.UPDATING
+        }
+
+    def write(self, spec: ServiceSpec, field: str) -> None:
+        """Create or update a service."""
+        service = self._tx.named(Service, spec.name)
+        if spec.name in self._waiting:
+            # This repeats a deploy that is still in progress, so just wait for it.
+            (self.created if service is None else self.updated).append(spec.name)
+        elif service is None and self._is_rollback and spec.mode.is_job:
+            self.jobs_kept.append(spec.name)
+        elif service is None:
+            add_service(self._tx, spec, self._new_id, self._stack.id, field)
+            self.before[spec.name] = None
+            self.created.append(spec.name)
+        else:
+            self._change(service, spec, field)
+
+    def _change(self, service: Service, spec: ServiceSpec, field: str) -> None:
+        check_in_stack(service, self._stack, field)
+        if spec.replicas < service.spec.replicas:
+            self.scaled_down.append(
+                ScaledDown(name=spec.name, before=service.spec.replicas, after=spec.replicas)
+            )
+        is_run = not self._is_rollback
+        changed = change_service(self._tx, service, spec, field, start_run=is_run)
+        if not is_run and changed is not service and spec.mode.is_job:
+            self.jobs_kept.append(spec.name)
+        if is_run and changed is service:
+            tasks = self._tx.tasks_of_service(service.id)
+            if (retry := retry_job(service, self._tx.now_ns, tasks)) is not None:
+                self._tx.update(retry)
+                changed = retry
+        if changed is service:
+            self.unchanged.append(spec.name)
+            if self._adopts_canary(service):
+                self.before[spec.name] = revision_to_restore(service)
+        else:
+            self.before[spec.name] = revision_to_restore(service)
+            self.updated.append(spec.name)
+
+    def _adopts_canary(self, service: Service) -> bool:
+        """Return whether the deploy must wait for a release that began outside of the stack."""
+        if service.canary is None or not service.canary.phase.is_undecided:
+            return False
+        update = self._stack.update
+        changes = update.services if update is not None and update.state.is_on_trial else ()
+        return all(change.name != service.name for change in changes)
+
+
+def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
+    """Remove a stack with its services, configs, secrets and networks.
+
+    A service stops after the services that depend on it. Networks are removed once their tasks have
+    terminated.
+    """
+    stack = find(tx, Stack, request.ref)
+    previews.mark_volumes(tx, stack)
+    removal.remove(tx, stack)
+    return RemoveResponse(id=stack.id, name=stack.name)
+
+
+def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
+    """Return the request's spec, filled in from the cluster state.
+
+    This adds config and secret IDs, volume drivers and default fencing. Existing services also keep
+    their replica count and force-update counter.
+    """
+    spec, services = request.spec, []
+    if request.is_rollback:
+        spec = _keep_scaled_counts(tx, spec)
+    nodes = tx.all(Node)
+    for index, service_spec in enumerate(spec.services):
+        service = tx.named(Service, service_spec.name)
+        if service is not None:
+            service_spec = with_preserved_fields(service_spec, service.spec, spec.replicas_kept)
+        field = f"spec.services[{index}]"
+        service_spec = with_drivers(tx, with_ids(tx, service_spec, field), field, spec.name)
+        # A rollback restores the spec unchanged, even if it predates these defaults.
+        if not request.is_rollback:
+            service_spec = with_default_fencing(service_spec, nodes)
+            if service is not None:
+                service_spec = with_restart_default_of(service_spec, service.spec)
+        services.append(service_spec)
+    spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
+    return spec if old is None or request.is_rollback else with_releases_of(spec, old.spec)
+
+
+def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
+    """Make a rollback keep the replica counts that the stack's current spec did not set."""
+    stack = tx.named(Stack, restored.name)
+    current = StackSpec(name=restored.name) if stack is None else stack.spec
+    deployed = {spec.name: spec.replicas for spec in current.services}
+    kept = list(restored.replicas_kept)
+    for spec in restored.services:
+        service = tx.named(Service, spec.name)
+        if service is None or spec.autoscale or spec.replicas == (count := service.spec.replicas):
+            continue
+        is_scaled = spec.name in current.replicas_kept or deployed.get(spec.name, count) != count
+        if with_count_of(tx, spec, service.spec).replicas != count:
+            kept = [name for name in kept if name != spec.name]
+        elif is_scaled and spec.name not in kept:
+            kept.append(spec.name)
+    return replace(restored, replicas_kept=tuple(kept))
+
+
+def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
+    """Clear the replica counts that come from the running services, and not from the stack file."""
+    kept = set(stack.replicas_kept)
+    services = (
+        replace(s, replicas=0)
+        if (s.autoscale or s.name in kept) and tx.named(Service, s.name)
+        else s
+        for s in stack.services
+    )
+    return replace(stack, services=tuple(services))
+
+
+def _step_job_names(stack: Stack | None) -> frozenset[str]:
+    """Return the names of a stack's step jobs. Each is removed along with its parent service."""
+    services = () if stack is None else stack.spec.services
+    return frozenset(job.name for service in services for job in step_jobs(service))
+
+
+def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
+    """Return the stack's services that are missing from its new spec."""
+    stack = tx.named(Stack, spec.name)
+    if stack is None:
+        return []
+    names = {service_spec.name for service_spec in spec.services}
+    return [
+        service
+        for service in tx.all(Service)
+        if service.stack_id == stack.id and service.name not in names and not service.is_removing
+    ]
+
+
+def _write_stack(
+    tx: Transaction,
+    old: Stack | None,
+    request: DeployStackRequest,
+    new_id: NewId,
+    *,
+    is_checked: bool,
+) -> Stack:
+    if old is None:
+        stack = Stack(id=StackId(new_id()), name=request.spec.name, spec=request.spec)
+        tx.create(stack)
+        add_revision(tx, stack, is_checked=is_checked, request=request)
+        return stack
+    if _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec):
+        return old
+    history = revisions_of(tx, old)
+    if not history:
+        # Earlier releases did not store stack revisions.
+        add_revision(tx, old, has_author=False)
+    old = docker_stacks.with_completion(tx, old)
+    stack = replace(old, spec=request.spec, revision=old.revision + 1, watch=None)
+    tx.update(stack)
+    restored = next((row for row in history if row.number == request.rollback_to), None)
+    note = "" if restored is None else f"rollback to {restored.number}"
+    add_revision(tx, stack, note, is_checked=is_checked, restored=restored, request=request)
+    return stack

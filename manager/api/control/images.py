@@ -1,0 +1,145 @@
+"""Resolves image names to digests through the Docker engines on nodes.
+
+Managers have no engine, and may not be able to reach a registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+
+from skep.domain.base import NodeId, Struct
+from skep.domain.messages.session import ImageRequest
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import IdempotencyRecord
+from skep.domain.spec.imagename import registry_of
+from skep.domain.spec.service import DOCKER
+from skep.errors import Retryable
+from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.workloads.images.core.digests import Pin, image_lookups, image_of, specs_of
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+# The client is waiting, and tries another manager after 4 s without a response. The node's own
+# registry timeout is half a second shorter than this.
+RESOLVE_DEADLINE_S = 2.5
+# A node takes about a second to reconnect after its session closes or the leader changes.
+RETRY_INTERVAL_S = 0.1
+# A node accepts four times as many, and a stack rarely has this many images.
+MAX_CONCURRENT_LOOKUPS = 64
+# Nodes may differ in which registries they can reach, but usually do not.
+NODES_LIMIT = 3
+
+
+class ImageResolver:
+    """Resolves the images in a request to digests."""
+
+    def __init__(self, env: Env, store: Store, leader: LeaderClient) -> None:
+        self._env = env
+        self._store = store
+        self._leader = leader
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._next_node = 0
+
+    async def resolve(
+        self, request: Struct, authorize: Callable[[], None]
+    ) -> Mapping[str, Pin] | None:
+        """Resolve a request's distinct images concurrently, with a `RESOLVE_DEADLINE_S` timeout.
+
+        Args:
+            request: The request that contains the service specs.
+            authorize: Called on up-to-date state before any image is looked up. Its errors
+                propagate.
+
+        Returns:
+            The digest or problem for each service, by name. None if the request ID was used before,
+                in which case the request must not run again.
+
+        Raises:
+            CallError: The cluster has no quorum.
+        """
+        if not any(map(image_of, specs_of(request))):
+            return {spec.name: Pin() for spec in specs_of(request)}
+        # A new leader may not have applied the latest service changes yet.
+        await catch_up(self._store)
+        if (
+            self._store.tables.get(IdempotencyRecord, getattr(request, "request_id", ""))
+            is not None
+        ):
+            return None
+        authorize()
+        lookups = image_lookups(self._store.tables, request)
+        images = dict.fromkeys((item.image, item.stack) for item in lookups if item.needs_query)
+        tasks = {
+            (image, stack): self._env.spawn(
+                f"image/{image}", self._resolve_with_deadline(image, stack)
+            )
+            for image, stack in images
+        }
+        try:
+            if tasks:
+                await asyncio.wait(tasks.values())
+        finally:
+            for task in tasks.values():
+                task.cancel()
+        results = {item: task.result() for item, task in tasks.items()}
+        return {lookup.spec.name: lookup.pin(results) for lookup in lookups}
+
+    async def _resolve_with_deadline(self, image: str, stack: str) -> Pin:
+        failed: dict[NodeId, Pin] = {}
+        try:
+            work = self._query_nodes(image, stack, failed)
+            pin = await self._env.clock.within(RESOLVE_DEADLINE_S, work)
+        except TimeoutError:
+            problem = f'image "{image}": no node responded within {RESOLVE_DEADLINE_S:g} s'
+            pin = next(iter(failed.values()), Pin(problem=problem))
+        log.info("image=%s digest=%s why=%s", image, pin.digest or "unknown", pin.problem)
+        return pin
+
+    async def _query_nodes(self, image: str, stack: str, failed: dict[NodeId, Pin]) -> Pin:
+        """Query nodes until one reaches the registry. If none does, return the first failure."""
+        async with self._slots:
+            while all_nodes := self._nodes():
+                nodes = [node for node in all_nodes if node.id not in failed]
+                if not nodes or len(failed) == NODES_LIMIT:
+                    return next(iter(failed.values()))
+                self._next_node += 1
+                # Rotate through the nodes, so that a hung node is not picked every time.
+                node = nodes[self._next_node % len(nodes)]
+                sessions = self._leader.dispatcher
+                request = ImageRequest(
+                    request_id=self._env.ids.new_id(),
+                    image=image,
+                    login=Dependencies(self._store.tables).login(registry_of(image), stack),
+                )
+                try:
+                    if sessions is not None:
+                        response = await sessions.query_image(node.id, request)
+                        if not response.is_local:
+                            return Pin(response.digest, response.error)
+                        failed[node.id] = Pin(problem=response.error)
+                        continue
+                except Retryable as error:
+                    log.info("image=%s node=%s did not respond why=%s", image, node.name, error)
+                await self._env.clock.sleep(RETRY_INTERVAL_S)
+        return Pin(
+            problem=f'image "{image}": no node with a Docker engine is available to resolve it'
+        )
+
+    def _nodes(self) -> list[Node]:
+        """Return the nodes that can query a registry, allowing time to reconnect after an election.
+
+        If any manager nodes qualify, only managers are returned. The request contains credentials,
+        which other nodes receive only for their own tasks, and the response determines which image
+        all nodes run.
+        """
+        candidates = [
+            node
+            for node in self._store.tables.all(Node)
+            if node.is_responsive and DOCKER in node.description.engines
+        ]
+        return [node for node in candidates if node.control_address] or candidates

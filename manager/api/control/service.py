@@ -1,0 +1,403 @@
+"""Implements the `skep.v1.Control` and `skep.v1.People` services: mutations and reads.
+
+The leader serves all calls. Other managers forward calls to it, except for reads that allow stale
+data.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast, get_type_hints
+
+from skep.api import codec
+from skep.api.methods import METHODS
+from skep.domain.base import Struct, encode, replace
+from skep.domain.checks.service import check_request_id
+from skep.domain.identity import Caller, current_caller
+from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
+from skep.domain.messages.control import DeployStackResponse
+from skep.domain.messages.files import ConfigView, RegistryView, SecretView
+from skep.domain.messages.planning import PlanStackRequest
+from skep.domain.rows.objects import Config, Object, Registry, Secret, Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
+from skep.errors import CallError, Code, Retryable
+from skep.manager.api.control import lazy
+from skep.manager.api.control.core import (
+    budgets,
+    canary,
+    duplicates,
+    lifecycle,
+    services,
+    stacks,
+    users,
+)
+from skep.manager.api.control.core.disk_alerts import with_disk_alerts
+from skep.manager.api.control.core.idempotency import is_own_retry, run_once
+from skep.manager.api.control.core.old_clients import check_spec_level
+from skep.manager.api.control.core.planning import plan_stack
+from skep.manager.api.control.core.stored import adds_no_spec
+from skep.manager.api.control.images import ImageResolver
+from skep.manager.api.control.paths import PathProber
+from skep.manager.api.control.reads import Read, Reads
+from skep.manager.cluster.context import ApiContext
+from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.reconciler.index import LiveIndex
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import NotLeading, Store
+from skep.manager.orchestration.identity.fairness import RateLimiter
+from skep.manager.orchestration.identity.meter import UserMeter
+from skep.manager.workloads.authorization.core import audit, permissions, writes
+from skep.manager.workloads.authorization.core.targets import check_targets
+from skep.manager.workloads.images.core import digests, registry
+from skep.manager.workloads.nodes.core import cluster, nodes
+from skep.manager.workloads.resources.core import (
+    autolock,
+    files,
+    networks,
+    quotas,
+    storage,
+    volumes,
+)
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.stacks.core import oneoffs, stack_updates
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.runtime.env import CallHandler, Env
+
+# Reads that are audited like mutations, because they return a secret.
+AUDITED_READS = frozenset(("skep.v1.Control/GetUnlockKey", "skep.v1.Control/GetRecoveryKey"))
+PLAN = "skep.v1.Control/PlanStack"
+
+T = TypeVar("T")
+S = TypeVar("S", bound=Struct)
+_Change = Callable[[Transaction, User | None, quotas.Count | None], T]
+"""A mutation. It receives the transaction and, for a limited user, that user and their usage."""
+
+MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
+    "skep.v1.Control": (
+        nodes.update_node,
+        nodes.remove_node,
+        duplicates.accept_duplicate,
+        duplicates.dismiss_duplicate,
+        services.create_service,
+        services.update_service,
+        services.rollback_service,
+        canary.promote_service,
+        canary.abort_service,
+        services.remove_service,
+        services.remove_task,
+        services.restart_task,
+        budgets.override_budget,
+        services.run_job,
+        services.pause_job,
+        oneoffs.start_one_off,
+        stacks.deploy_stack,
+        stacks.remove_stack,
+        lifecycle.stop_stack,
+        lifecycle.start_stack,
+        lifecycle.restart_stack,
+        networks.create_network,
+        networks.update_network,
+        networks.remove_network,
+        files.create_config,
+        files.remove_config,
+        files.create_secret,
+        files.remove_secret,
+        files.set_registry,
+        files.remove_registry,
+        volumes.create_volume,
+        volumes.remove_volume,
+        volumes.renew_volume,
+        registry.remove_image,
+        autolock.set_autolock,
+        cluster.update_cluster,
+        storage.enable_storage,
+    ),
+    "skep.v1.People": (
+        users.create_user,
+        users.rotate_user,
+        users.set_quota,
+        users.renew_user,
+        users.remove_user,
+    ),
+}
+"""The mutation functions of each service. A function's name determines its RPC: `update_node`
+implements UpdateNode. Its annotations define the request and response types, and whether it takes
+an ID or unlock key generator.
+"""
+
+
+class _MustWait(Exception):
+    """A queued transaction was skipped because its user exceeded their time budget."""
+
+
+class Control:
+    """Handlers for the control API (see proto/skep/v1/control.proto and people.proto)."""
+
+    def __init__(  # noqa: PLR0913
+        self,
+        env: Env,
+        store: Store,
+        leader: LeaderClient,
+        note: audit.RecordCall = audit.discard,
+        *,
+        release: str = "",
+        meter: UserMeter | None = None,
+        execs: Any = None,
+    ) -> None:
+        self._env = env
+        self._execs = execs
+        self._meter = meter or UserMeter(env)
+        self._note = note
+        self._store = store
+        self._leader = leader
+        self._images = ImageResolver(env, store, leader)
+        self._paths = PathProber(env, store, leader)
+        self._rate_limiter = RateLimiter()
+        self._owners = LiveIndex(store, quotas.UsageIndex)
+        store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
+        self._reads = Reads(env, store, leader, release, self._owners)
+
+    def handlers(self) -> dict[str, CallHandler]:
+        """Return the handlers for all methods and their forwarded variants."""
+        handlers: dict[str, CallHandler] = {}
+        for service, changes in MUTATIONS.items():
+            for change in changes:
+                method = f"{service}/{_method_name(change)}"
+                handlers.update(self._audit_denials(method, self._mutation(method, change)))
+        handlers.update(self._audit_denials(PLAN, self._plan))
+        for service, reads in self._reads.by_service().items():
+            for read in reads:
+                handlers.update(self._read(f"{service}/{_method_name(read)}", read))
+        for name in lazy.LAZY_READS:
+            method = f"{lazy.SERVICE}/{name}"
+            handlers.update(self._read(method, functools.partial(self._call_lazily, name)))
+        for name in (*lazy.LAZY_MUTATIONS, *lazy.LAZY_CALLS):
+            handler = functools.partial(self._handle_lazily, name)
+            handlers.update(self._audit_denials(f"{lazy.SERVICE}/{name}", handler))
+        return handlers
+
+    async def _handle_lazily(self, name: str, data: bytes) -> bytes:
+        method = f"{lazy.SERVICE}/{name}"
+        if module := lazy.LAZY_MUTATIONS.get(name):
+            return await self._mutation(method, lazy.load_handler(module, name))(data)
+        request = self._decode(METHODS[method].request, data)
+        await catch_up(self._store)
+        return codec.encode(await self._call_lazily(name, request))
+
+    def _call_lazily(self, name: str, request: Struct) -> Any:
+        method = f"{lazy.SERVICE}/{name}"
+
+        async def mutate(change: Callable[..., Any], request: Struct) -> Struct:
+            response = await self._mutation(method, change)(codec.encode(request))
+            return codec.decode(METHODS[method].response, response)
+
+        parts = self._env, self._store, self._leader, self._note, self._execs
+        module = lazy.LAZY_READS.get(name) or lazy.LAZY_CALLS[name]
+        return lazy.load_handler(module, name)(ApiContext(*parts, mutate), request)
+
+    def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
+        """Return the leader's handlers for a call, wrapped to record denials in the audit log."""
+
+        async def handle(data: bytes) -> bytes:
+            try:
+                return await handler(data)
+            except CallError as error:
+                if error.code is Code.PERMISSION_DENIED:
+                    request = codec.decode(METHODS[method].request, data)
+                    self._note(method, audit.subject_of(request), error.message)
+                raise
+
+        if method.rpartition("/")[2] in lazy.LAZY_CALLS:
+            return self._leader.call_handlers(method, handle, deadline_s=lazy.CALL_DEADLINE_S)
+        return self._leader.call_handlers(method, handle)
+
+    def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
+        hints = _hints(change)
+        sources = {"new_id": self._env.ids.new_id, "new_key": self._new_unlock_key}
+        generators = {name: source for name, source in sources.items() if name in hints}
+        has_images = digests.has_specs(hints["request"])
+
+        async def handle(data: bytes) -> bytes:
+            request = self._decode(hints["request"], data)
+            check_request_id(request)
+            # Capture the caller now: transactions of several callers run together in a different
+            # task.
+            caller = current_caller.get()
+            if caller is not None and caller.identity.role.is_limited:
+                size = len(data) + self._size_of(getattr(request, "ref", ""))
+                if wait_s := self._rate_limiter.reserve(caller, self._env.now(), size):
+                    await self._env.clock.sleep(wait_s)
+                    await self._meter.wait()
+
+            def authorize() -> None:
+                self._check_early(caller, method, request)
+
+            # This can take seconds, so it must happen outside the transaction.
+            pins, survey = await self._query_nodes(request, authorize) if has_images else ({}, None)
+            inputs = {**generators, "survey": survey} if "survey" in hints else generators
+
+            def run(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Any:
+                def write() -> Any:
+                    if pins is None:
+                        # The request's images were not resolved or checked.
+                        raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
+                    check_spec_level(tx, request)
+                    response = change(tx, digests.apply_pins(tx, request, pins, user), **inputs)
+                    response = with_disk_alerts(
+                        tx, digests.record_image_problems(tx, response, pins)
+                    )
+                    response = digests.with_image_notes(tx, request, response)
+                    if change is not users.renew_user:
+                        writes.check_writes(tx, user, usage)
+                    quotas.set_owner(tx, "" if user is None else user.id)
+                    if isinstance(response, DeployStackResponse) and not request.is_rollback:
+                        stack = tx.get(Stack, response.stack.id)
+                        assert stack is not None, response
+                        return replace(response, stack=stack_updates.hold_back(tx, stack))
+                    return response
+
+                if not is_own_retry(tx, request):
+                    quotas.check_request(tx, user, request)
+                    check_targets(tx, caller, method, request)
+                return run_once(tx, method, request, hints["return"], write)
+
+            return codec.encode(self._refresh(await self._commit(caller, request, run)))
+
+        return handle
+
+    async def _query_nodes(
+        self, request: Struct, authorize: Callable[[], None]
+    ) -> tuple[Mapping[str, digests.Pin] | None, PathSurvey]:
+        """Resolve a request's images and probe for its host paths, concurrently."""
+        resolution = self._images.resolve(request, authorize)
+        return await self._paths.survey_during(resolution, request, current_caller.get())
+
+    def _check_early(self, caller: Caller | None, method: str, request: Struct) -> None:
+        """Check permissions and quota before any image is resolved. Raise CallError if denied."""
+        tables = self._store.tables
+        quotas.check_request(tables, permissions.limited_user(tables, caller), request)
+        check_targets(tables, caller, method, request)
+
+    def _decode(self, kind: type[S], data: bytes) -> S:
+        return self._meter.run_limited(functools.partial(codec.decode, kind, data))
+
+    async def _commit(self, caller: Caller | None, request: Struct, change: _Change[T]) -> T:
+        """Commit a change, waiting first if its user is being throttled."""
+
+        def run(tx: Transaction) -> T:
+            if self._meter.must_wait(caller):
+                raise _MustWait
+            with self._meter.time(caller):
+                return self._run_as(tx, caller, request, change)
+
+        while True:
+            try:
+                return await self._store.update(run)
+            except _MustWait:
+                await self._meter.wait()
+            except NotLeading:
+                # Nothing was written. By the time the client retries, there will be a leader.
+                raise CallError(Code.UNAVAILABLE, "leadership has just changed") from None
+            except Retryable as error:
+                details = {"retry-after-ms": "200"}
+                raise CallError(Code.RESOURCE_EXHAUSTED, str(error), details) from None
+
+    def _run_as(
+        self, tx: Transaction, caller: Caller | None, request: Struct, change: _Change[T]
+    ) -> T:
+        """Run a change on behalf of a caller.
+
+        For limited users, changes that add a spec are subject to the caller's time limit.
+        """
+        tx.caller = caller
+        user = permissions.limited_user(tx, caller)
+        if user is None:
+            return change(tx, None, None)
+        # Updating the index must not be interrupted.
+        run = functools.partial(change, tx, user, self._owners.at(tx).usage_of(user.id))
+        return run() if adds_no_spec(tx, request) else self._meter.run_limited_for(caller, run)
+
+    async def _plan(self, data: bytes) -> bytes:
+        """Return the changes that a deploy would make, or fail as the deploy would."""
+        request = self._decode(PlanStackRequest, data)
+        await catch_up(self._store)
+        await self._meter.wait()
+        caller = current_caller.get()
+        self._check_early(caller, PLAN, request)
+        # A plan is never a retry.
+        deploy = replace(request.deploy, request_id="")
+        pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
+
+        def plan(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Struct:
+            registry.assume_pushed(tx, user, deploy.spec.services)
+            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}, user))
+            authorize = functools.partial(writes.check_writes, tx, user, usage)
+            return plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
+
+        await self._meter.wait()
+        tx = Transaction(self._store.tables, self._store.wall_ns)
+        return codec.encode(self._run_as(tx, caller, request, plan))
+
+    def _read(self, method: str, read: Read) -> dict[str, CallHandler]:
+        kind = METHODS[method].request
+
+        async def handle(data: bytes) -> bytes:
+            request = codec.decode(kind, data)
+            if not getattr(request, "allow_stale", False):
+                await catch_up(self._store)
+            if method in AUDITED_READS:
+                self._note(method, "", "")
+            await self._meter.wait()
+            response = read(request)
+            response = response if isinstance(response, Struct) else await response
+            return codec.encode(await self._reads.redact(response))
+
+        at_leader = self._leader.call_handlers(method, handle)
+
+        async def dispatch(data: bytes) -> bytes:
+            is_stale = getattr(codec.decode(kind, data), "allow_stale", False)
+            return await (handle if is_stale else at_leader[method])(data)
+
+        return {**at_leader, method: dispatch}
+
+    def _size_of(self, ref: str) -> int:
+        """Return the encoded size of the service spec that a request refers to, or 0.
+
+        Even a small request, such as pausing a job, can rewrite the whole spec.
+        """
+        try:
+            return len(encode(find(self._store.tables, Service, ref).spec))
+        except CallError:
+            return 0
+
+    def _new_unlock_key(self) -> str:
+        return format_unlock_key(self._env.rng.randbytes(KEY_BYTES))
+
+    def _refresh(self, response: Struct) -> Struct:
+        """Reload the response's object, to include the version and timestamps set by the commit."""
+        view = self._store.tables
+        match response:
+            case DeployStackResponse():
+                return replace(response, stack=cast("Any", self._refresh(response.stack)))
+            case Object():
+                return view.get(type(response), response.id) or response
+            case ConfigView() if config := view.get(Config, response.config.id):
+                return replace(response, config=files.without_data(config))
+            case SecretView() if secret := view.get(Secret, response.id):
+                return files.to_secret_view(secret, response.services)
+            case RegistryView() if registry := view.get(Registry, response.id):
+                return files.registry_view(registry)
+        return response
+
+
+def _method_name(function: Callable[..., Any]) -> str:
+    return "".join(word.capitalize() for word in function.__name__.split("_"))
+
+
+# The cache is bounded because `ApiContext.mutate` accepts closures.
+@functools.lru_cache(maxsize=128)
+def _hints(function: Callable[..., Any]) -> Mapping[str, Any]:
+    """Return a function's parameter and return types."""
+    return get_type_hints(function)

@@ -1,0 +1,256 @@
+"""Log streaming from nodes to clients.
+
+Backpressure extends from the client to the nodes: while a client's stream is full, its
+`LogSubscription` accepts no more pages and the nodes' streams are not read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import dataclass, field
+
+from skep.api import codec
+from skep.domain.base import ClusterId
+from skep.domain.identity import current_caller
+from skep.domain.messages.logs import LogsRequest
+from skep.domain.messages.session import (
+    LOGS_FORMAT,
+    LeaderMessage,
+    LogMessage,
+    LogPage,
+    LogsCancelled,
+)
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Task
+from skep.errors import CallError, Code
+from skep.manager.api.logs.core.selector import select, selected_tasks
+from skep.manager.api.logs.core.subscription import LogSubscription, NodeRequest
+from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.rpc.handshake import receive_handshake
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.actor import Dispatcher
+from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter
+from skep.manager.workloads.authorization.core.audit import RecordCall, discard, record_denials
+from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
+from skep.runtime.env import Env, Stream, StreamHandler
+
+log = logging.getLogger(__name__)
+
+METHOD = "skep.v1.Control/Logs"
+PUBLISH = "skep.v1.Workers/PublishLogs"
+
+# Each reader buffers a page or two per node: about 400 MiB in the worst case with a hundred nodes.
+# Interactive use needs far fewer.
+READERS_LIMIT = 64
+# A node has one thread for logs, and other work to do. This is below the worker's own limit.
+REQUESTS_PER_NODE_LIMIT = 200
+# Maximum delay before a reader notices that a node is gone or that leadership was lost.
+TICK_S = 0.5
+# Some readers follow thousands of tasks. Each may spend at most 1/200 of the manager's time on
+# polling, unless that would exceed the maximum interval.
+POLL_COST_FACTOR = 200
+MAX_POLL_INTERVAL_S = 5.0
+# A busy cluster commits hundreds of changes per second, and each poll scans a service's tasks.
+MIN_POLL_INTERVAL_S = 0.1
+
+
+@dataclass(eq=False)
+class _Reader:
+    """A client's subscription, and the events that wake its producers and consumer."""
+
+    subscription: LogSubscription
+    is_changed: bool = False
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+    has_capacity: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+@dataclass(eq=False)
+class _PendingStream:
+    """A log request that is waiting for the node to open a stream."""
+
+    reader: _Reader
+    request: NodeRequest
+    is_claimed: bool = False
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+def poll_interval(poll_duration_s: float) -> float:
+    """Return the delay until a reader's next poll, given how long the last poll took."""
+    return min(max(TICK_S, POLL_COST_FACTOR * poll_duration_s), MAX_POLL_INTERVAL_S)
+
+
+class LogBroker:
+    """Serves Control/Logs and Workers/PublishLogs."""
+
+    def __init__(
+        self,
+        env: Env,
+        store: Store,
+        leader: LeaderClient,
+        cluster_id: ClusterId,
+        note: RecordCall = discard,
+    ) -> None:
+        self._env = env
+        self._note = note
+        self._store = store
+        self._leader = leader
+        self._cluster_id = cluster_id
+        self._readers = ConcurrencyLimiter("log readers", READERS_LIMIT)
+        self._streams: dict[str, _PendingStream] = {}
+
+    def streams(self) -> dict[str, StreamHandler]:
+        """Return the handlers, keyed by method name."""
+        return {**self._leader.stream_handlers(METHOD, self._serve), PUBLISH: self._serve_publish}
+
+    # ------------------------------------------------------------------------------- clients
+
+    async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
+        request = codec.decode(LogsRequest, frame)
+        with self._readers.acquire():
+            await self._read(stream, request, sessions)
+
+    async def _read(self, stream: Stream, request: LogsRequest, sessions: Dispatcher) -> None:
+        await catch_up(self._store)
+        selection = select(self._store.tables, request)
+        user = limited_user(self._store.tables, current_caller.get())
+        if user is not None:
+            rows = selection.rows(self._store.tables)
+            tasks = selected_tasks(self._store.tables, selection)
+            subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
+            with record_denials(self._note, METHOD, subject):
+                check_rows(self._store.tables, user, [*rows, *tasks])
+        reader = _Reader(LogSubscription(request, selection, self._env.ids))
+
+        def on_changes(changes: list[Change]) -> None:
+            if request.follow and any(isinstance(each.row, Task | Node) for each in changes):
+                reader.is_changed = True
+                reader.wake.set()
+
+        unsubscribe = self._store.subscribe(on_changes)
+        try:
+            await self._run(stream, reader, sessions)
+        finally:
+            unsubscribe()
+            for node_request in reader.subscription.requests:
+                self._end(node_request.message.stream_id)
+                self._cancel(sessions, node_request)
+
+    async def _run(self, stream: Stream, reader: _Reader, sessions: Dispatcher) -> None:
+        poll_at: float = self._env.now()
+        while True:
+            reader.wake.clear()
+            now = self._env.now()
+            if now >= poll_at or (
+                reader.is_changed and now >= poll_at - TICK_S + MIN_POLL_INTERVAL_S
+            ):
+                reader.is_changed = False
+                self._poll(reader, sessions)
+                poll_at = now + poll_interval(self._env.now() - now)
+            if await self._send(stream, reader):
+                continue
+            if reader.subscription.is_finished(self._store.tables):
+                return
+            with contextlib.suppress(TimeoutError):
+                timeout_s = MIN_POLL_INTERVAL_S if reader.is_changed else max(poll_at - now, 0.0)
+                await self._env.clock.within(timeout_s, reader.wake.wait())
+
+    def _poll(self, reader: _Reader, sessions: Dispatcher) -> None:
+        if self._leader.dispatcher is not sessions or not self._leader.is_leader:
+            raise CallError(Code.UNAVAILABLE, "leadership has changed")
+        previous = {request.message.stream_id: request for request in reader.subscription.requests}
+        for request in reader.subscription.poll(
+            self._env.now(), self._store.tables, sessions.session_of
+        ):
+            stream_id = request.message.stream_id
+            stream_count = sum(
+                1
+                for pending in self._streams.values()
+                if pending.request.node_id == request.node_id
+            )
+            if stream_count >= REQUESTS_PER_NODE_LIMIT:
+                raise CallError(
+                    Code.RESOURCE_EXHAUSTED,
+                    f"too many log streams from node {request.node_id}: {stream_count} are "
+                    "already open",
+                )
+            self._streams[stream_id] = _PendingStream(reader, request)
+            log.info("request=%s node=%s logs=wanted", stream_id, request.node_id)
+            sessions.send(request.node_id, LeaderMessage(logs=request.message))
+        for stream_id, request in previous.items():
+            if request.is_closed:
+                self._end(stream_id)
+                self._cancel(sessions, request)
+
+    def _cancel(self, sessions: Dispatcher, request: NodeRequest) -> None:
+        cancelled = LogsCancelled(stream_id=request.message.stream_id)
+        if sessions.session_of(request.node_id) == request.session_id and request.pending_tasks:
+            sessions.send(request.node_id, LeaderMessage(logs_cancelled=cancelled))
+
+    def _end(self, stream_id: str) -> None:
+        pending = self._streams.pop(stream_id, None)
+        if pending is not None:
+            pending.ended.set()
+
+    async def _send(self, stream: Stream, reader: _Reader) -> bool:
+        event = reader.subscription.next_event(self._env.now())
+        if event is None:
+            return False
+        reader.has_capacity.set()
+        await stream.send(codec.encode(event))
+        return True
+
+    # --------------------------------------------------------------------------------- nodes
+
+    async def _serve_publish(self, stream: Stream) -> None:
+        """Receive the log pages for a request from its node."""
+        header = await receive_handshake(
+            self._env,
+            stream,
+            lambda frame: codec.decode(LogMessage, frame).header,
+            LOGS_FORMAT,
+            self._cluster_id,
+        )
+        pending = self._streams.get(header.stream_id)
+        if pending is None:
+            raise CallError(Code.NOT_FOUND, "request not found or already finished")
+        if pending.request.node_id != header.node_id or pending.is_claimed:
+            log.warning("request=%s node=%s logs=refused", header.stream_id, header.node_id)
+            raise CallError(Code.PERMISSION_DENIED, "request belongs to another node")
+        pending.is_claimed = True
+        pending.reader.subscription.on_opened(self._env.now(), pending.request)
+        receiving = self._env.spawn(
+            f"logs/{header.stream_id}", self._receive(stream, pending.reader, pending.request)
+        )
+        receiving.add_done_callback(lambda _: pending.ended.set())
+        try:
+            await pending.ended.wait()
+        finally:
+            receiving.cancel()
+            self._streams.pop(header.stream_id, None)
+            if not pending.request.is_closed and pending.request.pending_tasks:
+                pending.reader.subscription.close(self._env.now(), pending.request)
+            pending.reader.wake.set()
+        error = None if receiving.cancelled() or not receiving.done() else receiving.exception()
+        if error is not None:
+            raise error
+
+    async def _receive(self, stream: Stream, reader: _Reader, request: NodeRequest) -> None:
+        task_ids = frozenset(request.pending_tasks)
+        while request.pending_tasks and (frame := await stream.receive()) is not None:
+            await self._env.turn()
+            page = codec.decode(LogMessage, frame).page
+            if page is None:
+                continue
+            if page.task_id not in task_ids:
+                raise CallError(Code.PERMISSION_DENIED, "task is not part of this request")
+            await self._put(reader, request, page)
+
+    async def _put(self, reader: _Reader, request: NodeRequest, page: LogPage) -> None:
+        while not request.has_capacity:
+            reader.has_capacity.clear()
+            await reader.has_capacity.wait()
+        reader.subscription.on_page(self._env.now(), request, page)
+        reader.wake.set()

@@ -1,0 +1,239 @@
+"""Orders and renews certificates for the ingress router. Runs on the leader.
+
+An order takes a few seconds: the CA issues a challenge, every router starts serving the response,
+and the CA fetches it from one of them. A new leader restarts unfinished orders.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+from skep.domain import ingress
+from skep.domain.address import Address
+from skep.domain.base import SECOND_NS, SecretId
+from skep.domain.rows.authority import split_pem
+from skep.domain.rows.objects import Secret, Service, Task
+from skep.errors import Retryable
+from skep.manager.cluster.certificates.core import plan
+from skep.manager.cluster.certificates.core.plan import Certificate, Settings
+from skep.manager.database.reconciler.loop import Reconciler
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import OutcomeUnknown, Store
+from skep.runtime.actor import Mailbox
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+# Maximum concurrent orders. CAs rate-limit requests, and clusters rarely add many hosts at once.
+ORDERS_LIMIT = 4
+# Routers pick up a new challenge in about a second. A router that is unreachable from this node
+# delays an order by at most this long.
+PROPAGATION_TIMEOUT_S = 15.0
+_KEY = "certificates"
+
+
+@dataclass(frozen=True)
+class Challenge:
+    """A pending order and its HTTP-01 challenge."""
+
+    token: str
+    """Token that the CA requests from the host."""
+    key_authorization: str = field(repr=False)
+    """Response that the CA expects."""
+    key: str = field(repr=False)
+    """Private key of the certificate."""
+    order: Any = field(default=None, repr=False)
+    """The CA client's state for the order."""
+
+
+class CertificateAuthority(Protocol):
+    """Client for a certificate authority (CA).
+
+    All methods raise Retryable with a user-facing message on failure.
+    """
+
+    async def register(self, settings: Settings) -> bytes:
+        """Create an account and return the account data that the other methods take."""
+
+    async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
+        """Start a certificate order and return its challenge."""
+
+    async def complete_order(
+        self, settings: Settings, account: bytes, order: Challenge
+    ) -> Certificate:
+        """Request validation of the challenge and return the issued certificate."""
+
+    async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
+        """Return an existing certificate with its validity period and suggested renewal time."""
+
+    async def wait_until_served(
+        self, routers: tuple[Address, ...], order: Challenge, timeout_s: float
+    ) -> None:
+        """Wait until the routers serve the challenge response, or until the timeout expires."""
+
+    async def diagnose_host(self, host: str, order: Challenge) -> str:
+        """Fetch the challenge response from the host. Return an error message, or "" on success."""
+
+
+class CertificateReconciler(Reconciler):
+    """Reconciler that orders and renews certificates. A single key covers all hosts."""
+
+    kinds = frozenset((Service, Secret, Task))
+
+    def __init__(
+        self,
+        env: Env,
+        mailbox: Mailbox[Hashable],
+        store: Store,
+        term: int,
+        authority: CertificateAuthority,
+    ) -> None:
+        super().__init__(env, mailbox, store, term)
+        self._authority = authority
+        self._orders: dict[str, asyncio.Task[None]] = {}
+        self._rate_limiter = plan.OrderRateLimiter()
+        self._account_lock = asyncio.Lock()
+
+    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+        """Return the key if a service, a secret or a router task has changed.
+
+        Services define the hosts, removing a secret triggers a retry, and orders need a running
+        router.
+        """
+        row = change.row
+        return (_KEY,) if type(row) is not Task or row.service_name == ingress.SERVICE_NAME else ()
+
+    def all_keys(self) -> tuple[Hashable, ...]:
+        """Return the reconciler's only key."""
+        return (_KEY,)
+
+    async def started(self) -> None:
+        """Remove the challenges left by a previous leader."""
+        await self.update_if_due(plan.remove_challenges)
+        await super().started()
+
+    async def stopped(self) -> None:
+        """Cancel all orders in progress."""
+        await super().stopped()
+        for order in self._orders.values():
+            order.cancel()
+
+    async def reconcile(self, key: Hashable) -> None:
+        """Start the orders and renewal checks that are due."""
+        tables, now_ns = self.store.tables, self.env.wall()
+        settings = plan.settings_of(tables)
+        if settings is None:
+            return
+        await self.update_if_due(partial(plan.remove_obsolete, now_ns=now_ns))
+        current_plan = plan.plan(tables, settings, now_ns)
+        if current_plan.next_at_ns is not None:
+            self.requeue_after(key, (current_plan.next_at_ns - now_ns) / SECOND_NS)
+        for host, secret in current_plan.due.items():
+            if host in self._orders or len(self._orders) >= ORDERS_LIMIT:
+                continue
+            owner, now = current_plan.owners[host], self.env.now()
+            if owner and plan.is_first_order(secret):
+                # CA rate limits apply to the whole cluster, so limit each deployer's share.
+                owner_orders = sum(
+                    current_plan.owners.get(pending_host) == owner for pending_host in self._orders
+                )
+                if (wait_s := self._rate_limiter.wait_s(owner, now)) > 0:
+                    self.requeue_after(key, wait_s)
+                if wait_s > 0 or owner_orders >= ORDERS_LIMIT // 2:
+                    continue
+                self._rate_limiter.record_order(owner, now)
+            order = self._ensure_certificate(host, secret, settings)
+            self._orders[host] = self.env.spawn(f"certificates/{host}", order)
+
+    async def _ensure_certificate(
+        self, host: str, secret: Secret | None, settings: Settings
+    ) -> None:
+        """Order a certificate or check the current one, and store the result."""
+        try:
+            try:
+                certificate = await self._check_current(secret, settings)
+                if certificate is None:
+                    certificate = await self._order_certificate(host, settings)
+                    log.info("host=%s certificate=issued", host)
+                data = (certificate.key + certificate.chain).encode()
+                labels = plan.issued_labels(certificate, settings, self.env.wall())
+            except Retryable as error:
+                log.warning("host=%s certificate=none why=%r", host, str(error))
+                data, labels = (
+                    None,
+                    plan.failure_labels(secret, settings, str(error), self.env.wall()),
+                )
+            new_id = SecretId(self.env.ids.new_id())
+            await self._write(
+                partial(plan.store_host, secret_id=new_id, host=host, data=data, host_labels=labels)
+            )
+        except (Retryable, OutcomeUnknown) as error:
+            log.info("host=%s certificate=unsaved why=%s", host, error)
+        finally:
+            del self._orders[host]
+            self.mailbox.send(_KEY)
+
+    async def _check_current(self, secret: Secret | None, settings: Settings) -> Certificate | None:
+        """Return the current certificate, or None if it is missing or due for renewal."""
+        account = plan.find_account(self.store.tables, settings)
+        if secret is None or account is None or not plan.is_from_ca(secret, settings):
+            return None
+        chain, key = split_pem(secret.spec.data)
+        if not (chain and key):
+            return None
+        certificate = await self._authority.check(settings, account, chain, key)
+        now_ns = self.env.wall()
+        return certificate if certificate.next_check_at_ns(now_ns) > now_ns else None
+
+    async def _order_certificate(self, host: str, settings: Settings) -> Certificate:
+        if host.startswith("*."):
+            raise Retryable(
+                "wildcard domains cannot be validated over HTTP and require your own certificate: "
+                "see docs/ingress.md"
+            )
+        account = await self._ensure_account(settings)
+        order = await self._authority.start_order(settings, account, host)
+        new_id = SecretId(self.env.ids.new_id())
+        await self._write(
+            partial(
+                plan.store_challenge,
+                secret_id=new_id,
+                token=order.token,
+                key_authorization=order.key_authorization,
+            )
+        )
+        try:
+            await self._authority.wait_until_served(
+                plan.router_addresses(self.store.tables), order, PROPAGATION_TIMEOUT_S
+            )
+            try:
+                return await self._authority.complete_order(settings, account, order)
+            except Retryable as error:
+                # The name may resolve differently on this node, so the CA's error comes first.
+                diagnosis = await self._authority.diagnose_host(host, order)
+                raise Retryable(f"{error}; {diagnosis}" if diagnosis else str(error)) from None
+        finally:
+            # If this fails, the next leader removes the challenge.
+            with contextlib.suppress(Retryable, OutcomeUnknown):
+                await self._write(partial(plan.remove_challenges, tokens=(order.token,)))
+
+    async def _ensure_account(self, settings: Settings) -> bytes:
+        async with self._account_lock:
+            account = plan.find_account(self.store.tables, settings)
+            if account is None:
+                account = await self._authority.register(settings)
+                new_id = SecretId(self.env.ids.new_id())
+                await self._write(
+                    partial(plan.store_account, secret_id=new_id, settings=settings, data=account)
+                )
+            return account
+
+    async def _write(self, write: Callable[[Transaction], object]) -> None:
+        await self.store.update(write, term=self.term)

@@ -1,0 +1,73 @@
+"""Lists the expiration times of the certificates that the cluster depends on."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from skep.domain import ingress
+from skep.domain.base import SECOND_NS, lookup
+from skep.domain.identity import Role
+from skep.domain.rows.authority import Authority, Certificate, identity_id, split_pem
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Secret
+from skep.domain.rows.users import User
+from skep.errors import Rejected
+from skep.identity.certificates import read_validity_ns
+from skep.manager.cluster.certificates.core.plan import host_owners
+from skep.manager.database.store.core.tables import View
+
+
+class Expiration(NamedTuple):
+    """The validity period of a certificate."""
+
+    kind: str
+    """One of "ca", "node", "user" and "ingress"."""
+    name: str
+    """The name of the node, user or host, or "root" for the CA."""
+    expires_at_ns: int
+    lifetime_ns: int
+
+
+def list_expirations(view: View) -> Iterator[Expiration]:
+    """Yield one entry for the CA, and for each node, user and ingress host with a certificate."""
+    for authority in tuple(view.all(Authority)):
+        if validity := _read_validity(authority.certificate):
+            yield Expiration("ca", "root", *validity)
+        for node in tuple(view.all(Node)):
+            roles = {Role.WORKER: node.runs_tasks, Role.MANAGER: bool(node.control_address)}
+            ids = (identity_id(role, node.id) for role, has_role in roles.items() if has_role)
+            if times_ns := [row.expires_at_ns for i in ids if (row := view.get(Certificate, i))]:
+                lifetime_ns = authority.node_life_s * SECOND_NS
+                yield Expiration("node", node.name, min(times_ns), lifetime_ns)
+    for user in tuple(view.all(User)):
+        if user.expires_at_ns:
+            issued = view.get(Certificate, identity_id(user.role.certificate_role, user.id)) or user
+            lifetime_ns = max(user.expires_at_ns - issued.updated_at_ns, 0)
+            yield Expiration("user", user.id, user.expires_at_ns, lifetime_ns)
+    yield from _list_ingress_expirations(view)
+
+
+def _list_ingress_expirations(view: View) -> Iterator[Expiration]:
+    """Yield the certificates that routes use. The others are left to expire."""
+    secrets = {
+        host: secret
+        for secret in sorted(view.all(Secret), key=lambda secret: secret.created_at_ns)
+        if (host := lookup(secret.spec.labels, ingress.HOST))
+    }
+    hosts = set(host_owners(view) if secrets else ())
+    hosts |= {f"*.{host.partition('.')[2]}" for host in hosts}
+    for host in sorted(hosts & secrets.keys()):
+        if validity := _read_validity(split_pem(secrets[host].spec.data)[0].encode()):
+            yield Expiration("ingress", host, *validity)
+
+
+@functools.lru_cache(maxsize=256)
+def _read_validity(chain: bytes) -> tuple[int, int] | None:
+    """Return the expiration time and lifetime of a chain's first certificate, if it is valid."""
+    try:
+        valid_from_ns, expires_at_ns = read_validity_ns(chain)
+    except Rejected:
+        return None
+    return expires_at_ns, expires_at_ns - valid_from_ns

@@ -1,0 +1,302 @@
+"""Exec in tasks: the leader connects a client's stream to a stream opened by the task's node.
+
+Frames are forwarded with backpressure in both directions, and both streams close together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+from skep.api import codec
+from skep.domain import wire_text
+from skep.domain.base import ClusterId, NodeId
+from skep.domain.identity import current_caller
+from skep.domain.messages.execution import (
+    EXEC_FORMAT,
+    ExecMessage,
+    ExecOutput,
+    ExecRequest,
+    ExecStreamRequest,
+    ExecWorkerMessage,
+    TaskAction,
+)
+from skep.domain.messages.session import LeaderMessage
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.users import User
+from skep.errors import CallError, Code, StreamBroken
+from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.cluster.nodeproxy.usage import SessionUsage
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.rpc.handshake import receive_handshake
+from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.actor import Dispatcher
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter
+from skep.manager.workloads.authorization.core.audit import RecordCall, discard
+from skep.manager.workloads.authorization.core.permissions import check_exec, limited_user
+from skep.manager.workloads.resources.core.find import find
+from skep.runtime.env import Env, Stream, StreamHandler
+
+log = logging.getLogger(__name__)
+
+METHOD = "skep.v1.Execution/Exec"
+RUN = "skep.v1.ExecutionWorkers/RunExec"
+
+# Sized for interactive use and scripts. Each exec takes two streams.
+EXECS_LIMIT = 128
+# For `docker stats` and the web UI. Counted separately from execs.
+OBSERVERS_LIMIT = 128
+# For `skep port-forward`. Also counted separately.
+CONNECTIONS_LIMIT = 256
+# The autoscaler has at most one read per service, so slow commands cannot crowd out other stacks.
+QUEUE_READS_LIMIT = 10_000
+READ_ONLY_ACTIONS = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
+# A worker opens its stream within milliseconds.
+NODE_TIMEOUT_S = 5.0
+
+OnAccepted = Callable[[], Awaitable[None]]
+
+
+@dataclass(eq=False)
+class _PendingStream:
+    """A pending request for a node to open a stream. Holds the stream once it is open."""
+
+    node_id: NodeId
+    worker: Stream | None = None
+    arrived: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+@dataclass(eq=False)
+class ExecProxy:
+    """Serves Execution/Exec and ExecutionWorkers/RunExec."""
+
+    env: Env
+    store: Store
+    leader: LeaderClient
+    cluster_id: ClusterId
+    note: RecordCall = discard
+    _streams: dict[str, _PendingStream] = field(default_factory=dict)
+    _exec_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("exec sessions", EXECS_LIMIT)
+    )
+    _observer_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("task stats streams", OBSERVERS_LIMIT)
+    )
+    _connection_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("forwarded connections", CONNECTIONS_LIMIT)
+    )
+    _queue_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("queue reads", QUEUE_READS_LIMIT)
+    )
+
+    def __post_init__(self) -> None:
+        self.usage = SessionUsage(self.env.now)
+
+    def streams(self) -> dict[str, StreamHandler]:
+        """Return the handlers, keyed by method name."""
+        return {
+            **self.leader.stream_handlers(METHOD, self._serve, self.relay),
+            RUN: self._serve_run,
+        }
+
+    async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
+        request = codec.decode(ExecMessage, frame).request
+        if request is None or not request.spec.argv:
+            raise CallError(Code.INVALID_ARGUMENT, "spec.argv: a command is required")
+        await self._run(stream, request, sessions)
+
+    async def relay(self, stream: Stream, leader: Stream, frame: bytes) -> None:
+        """Relay frames between a client and the leader. Raises CallError if the leader is lost."""
+        await leader.send(frame)
+        await self._proxy(stream, leader.send, self._receiver(leader, "the leader"))
+
+    def _receiver(self, stream: Stream, peer_name: str) -> Callable[[], Awaitable[bytes | None]]:
+        async def receive() -> bytes | None:
+            try:
+                return await stream.receive()
+            except StreamBroken as error:
+                raise CallError(Code.UNKNOWN, f"lost connection to {peer_name}: {error}") from None
+
+        return receive
+
+    async def _run(self, stream: Stream, request: ExecRequest, sessions: Dispatcher) -> None:
+        task = await self.get_running_task(request.task, METHOD, check_exec)
+        message = ExecStreamRequest(
+            stream_id=self.env.ids.new_id(),
+            task_id=task.id,
+            spec=request.spec,
+            is_confined=request.spec.is_confined or is_limited(current_caller.get()),
+        )
+        log.info("exec=%s task=%s node=%s", message.stream_id, task.id, task.node_id)
+        self.note(METHOD, task.name, "")
+        assert task.node_id is not None
+        await self.run_on_node(stream, task.node_id, message, sessions)
+
+    async def get_running_task(
+        self, ref: str, method: str, check: Callable[[View, User, Task], None]
+    ) -> Task:
+        """Return a running task after authorizing the caller.
+
+        `check` is called for stack-scoped users and raises if they may not perform the operation.
+
+        Raises:
+            CallError: The task is not found or not running, or the caller is not authorized.
+        """
+        await catch_up(self.store)
+        task = find(self.store.tables, Task, ref)
+        user = limited_user(self.store.tables, current_caller.get())
+        if user is not None:
+            try:
+                check(self.store.tables, user, task)
+            except CallError as error:
+                self.note(method, task.name, error.message)
+                raise
+        if not task.status.is_up or task.node_id is None:
+            raise failed_precondition(
+                f"task {task.name} ({task.id}) is {task.status.state.value}; it must be running"
+            )
+        return task
+
+    async def run_on_node(
+        self,
+        stream: Stream,
+        node_id: NodeId,
+        message: ExecStreamRequest,
+        sessions: Dispatcher,
+        on_accepted: OnAccepted | None = None,
+    ) -> None:
+        """Send a request to a node and proxy the client to the stream that the node opens.
+
+        Returns when either side closes its stream. `on_accepted` is called before the node's first
+        output is forwarded, unless that output is an error.
+
+        Raises:
+            CallError: The node is not connected, does not respond, or reports an error.
+        """
+        if sessions.session_of(node_id) is None:
+            name = node_name(self.store.tables, node_id)
+            raise failed_precondition(wire_text.node_not_connected(name))
+        with self._limiter_for(message).acquire(), self.usage.track(self._service_for(message)):
+            pending = self._streams[message.stream_id] = _PendingStream(node_id)
+            sessions.send(node_id, LeaderMessage(exec=message))
+            try:
+                await self._pair(stream, pending, on_accepted)
+            finally:
+                del self._streams[message.stream_id]
+                pending.ended.set()
+
+    def _service_for(self, message: ExecStreamRequest) -> Service | None:
+        """Return the service that a request works in. Monitoring a task does not count."""
+        job, view = message.job, self.store.tables
+        if job is not None and job.action in READ_ONLY_ACTIONS:
+            return None
+        task = view.get(Task, message.task_id if job is None else job.task)
+        return None if task is None else view.get(Service, task.service_id)
+
+    def _limiter_for(self, message: ExecStreamRequest) -> ConcurrencyLimiter:
+        if message.queue is not None:
+            return self._queue_limiter
+        action = None if message.job is None else message.job.action
+        if action is TaskAction.CONNECT:
+            return self._connection_limiter
+        return self._observer_limiter if action in READ_ONLY_ACTIONS else self._exec_limiter
+
+    async def _pair(
+        self, stream: Stream, pending: _PendingStream, on_accepted: OnAccepted | None
+    ) -> None:
+        try:
+            await self.env.clock.within(NODE_TIMEOUT_S, pending.arrived.wait())
+        except TimeoutError:
+            raise CallError(Code.UNAVAILABLE, "the task's node is not responding") from None
+        worker = pending.worker
+        assert worker is not None
+        has_exited = False
+
+        async def receive() -> bytes | None:
+            nonlocal has_exited, on_accepted
+            if has_exited:
+                return None
+            frame = await self._receiver(worker, "the task's node")()
+            output = None if frame is None else codec.decode(ExecWorkerMessage, frame).output
+            if output is None:
+                raise CallError(
+                    Code.UNKNOWN, "the task's node disconnected before the command exited"
+                )
+            if output.is_partial:
+                raise CallError(Code.UNKNOWN, output.problem)
+            if output.problem:
+                raise failed_precondition(output.problem)
+            if on_accepted is not None:
+                await on_accepted()
+                on_accepted = None
+            has_exited = output.exit_code is not None
+            return codec.encode(output)
+
+        # Signal both sides to start. Up to this point nothing has run, so the client can safely
+        # retry with another manager.
+        await worker.send(codec.encode(ExecMessage()))
+        await stream.send(codec.encode(ExecOutput()))
+        await self._proxy(stream, worker.send, receive)
+
+    async def _proxy(
+        self,
+        client: Stream,
+        send: Callable[[bytes], Awaitable[None]],
+        receive: Callable[[], Awaitable[bytes | None]],
+    ) -> None:
+        """Forward frames in both directions until the output ends or the client disconnects."""
+
+        async def forward_output() -> None:
+            while (frame := await receive()) is not None:
+                await self.env.turn()
+                await client.send(frame)
+
+        async def forward_input() -> None:
+            while (frame := await client.receive()) is not None:
+                await self.env.turn()
+                message = codec.decode(ExecMessage, frame)
+                if message.input is not None:
+                    # The command may have exited while its output is still being forwarded.
+                    with contextlib.suppress(CallError, StreamBroken):
+                        await send(frame)
+
+        pumps = [
+            self.env.spawn("exec/out", forward_output()),
+            self.env.spawn("exec/in", forward_input()),
+        ]
+        try:
+            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
+            # A client closes its stream once it has all the output or no longer needs it.
+            error = (pumps[0] if pumps[0].done() else pumps[1]).exception()
+            if error is not None:
+                raise error
+        finally:
+            for pump in pumps:
+                pump.cancel()
+            await asyncio.wait(pumps)
+
+    async def _serve_run(self, stream: Stream) -> None:
+        """Accept the stream that a node opens for a request."""
+        header = await receive_handshake(
+            self.env,
+            stream,
+            lambda frame: codec.decode(ExecWorkerMessage, frame).header,
+            EXEC_FORMAT,
+            self.cluster_id,
+        )
+        pending = self._streams.get(header.stream_id)
+        if pending is None:
+            raise CallError(Code.NOT_FOUND, "request not found or already finished")
+        if pending.node_id != header.node_id or pending.worker is not None:
+            log.warning("exec=%s node=%s refused", header.stream_id, header.node_id)
+            raise CallError(Code.PERMISSION_DENIED, "request belongs to another node")
+        pending.worker = stream
+        pending.arrived.set()
+        await pending.ended.wait()

@@ -1,0 +1,403 @@
+"""The time-series database, stored in SQLite.
+
+Tables:
+    series: One row per metrics source and node.
+    points: Raw samples of the last hour.
+    minutes: Per-minute averages, plus per-service totals.
+    quarters: 15-minute averages of the last 14 days.
+    marks: Annotations such as rollouts and crashes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import logging
+import math
+import sqlite3
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryOf, Subject
+from skep.manager.cluster.timeseries.core.minutes import (
+    MINUTE_S,
+    POINTS,
+    Minute,
+    SeriesKey,
+    merge_points,
+)
+from skep.manager.cluster.timeseries.core.retention import (
+    HOUR_S,
+    QUARTER_S,
+    RETENTION_S,
+    SUBJECTS,
+    RangeQuery,
+    Table,
+    series_name,
+)
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Enough for about 2,000 tasks for 14 days. Beyond that, the oldest data is dropped early.
+SIZE_LIMIT_BYTES = 512 * 1024 * 1024
+_CACHE_KIB = 1024
+_WIDTH = max(map(len, MEASURES.values()))
+_COLUMNS = range(_WIDTH)
+_ZEROS = [0.0] * _WIDTH
+_VALUES = ", ".join(f"v{number}" for number in _COLUMNS)
+_SCHEMA = f"""
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+PRAGMA cache_size = -{_CACHE_KIB};
+CREATE TABLE IF NOT EXISTS series (
+  id INTEGER PRIMARY KEY, subject TEXT, node TEXT, service TEXT, name TEXT,
+  UNIQUE (subject, node, service, name));
+CREATE TABLE IF NOT EXISTS points (
+  series INTEGER, at INTEGER, points BLOB, PRIMARY KEY (series, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS minutes (
+  series INTEGER, at INTEGER, {_VALUES}, PRIMARY KEY (series, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS quarters (
+  series INTEGER, at INTEGER, {_VALUES}, PRIMARY KEY (series, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS marks (at INTEGER, what TEXT, text TEXT, service TEXT, node TEXT);
+CREATE INDEX IF NOT EXISTS marks_at ON marks (at);
+"""
+_SERVICE_TOTAL = "service"
+"""The subject of the precomputed totals of a service's tasks. Summing them per query takes 100 ms
+or more.
+"""
+# The SQL expression for a series' name, by query scope.
+_NAME_EXPRESSIONS = {
+    HistoryOf.SERVICES: "service",
+    HistoryOf.TASKS: "service || '.' || name",
+    HistoryOf.NODES: "node",
+    HistoryOf.PORTS: "service || ':' || name",
+    HistoryOf.HOSTS: "name",
+    HistoryOf.PROTOCOLS: "name",
+    HistoryOf.REVISIONS: "service || ' revision ' || name",
+}
+
+
+class _Row(NamedTuple):
+    """One minute of samples, ready to be written and keyed by series ID and time.
+
+    If part of the minute was already written, `previous_averages` holds the averages stored then.
+    """
+
+    key: tuple[int, int]
+    minute: Minute
+    points: array[float]
+    averages: list[float]
+    previous_averages: list[float]
+
+
+class ThreadedDatabase:
+    """A `TimeSeriesStorage` that runs the SQLite database in a dedicated thread."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._thread = concurrent.futures.ThreadPoolExecutor(1, "history")
+        self._database: Database | None = None
+
+    async def open(self) -> None:
+        self._database = await self._run_in_thread(lambda: Database(self._path))
+
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
+        await self._run_in_thread(lambda: self._opened.write(minutes, marks))
+
+    async def downsample(self, now_s: int) -> None:
+        await self._run_in_thread(lambda: self._opened.downsample(now_s))
+
+    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+        return await self._run_in_thread(lambda: self._opened.read(query, recent))
+
+    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
+        return await self._run_in_thread(lambda: self._opened.marks(since_s))
+
+    async def close(self) -> None:
+        if self._database is not None:
+            await self._run_in_thread(self._database.close)
+        self._thread.shutdown(wait=False)
+
+    @property
+    def _opened(self) -> Database:
+        if self._database is None:
+            raise OSError(f"{self._path} is not open")
+        return self._database
+
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except sqlite3.Error as error:
+            raise OSError(f"{self._path}: {error}") from error
+
+
+class Database:
+    """The SQLite time-series database.
+
+    All methods block and must be called from one thread at a time. A corrupt file is renamed and
+    replaced with an empty database.
+    """
+
+    def __init__(self, path: Path) -> None:
+        try:
+            self._open(path)
+        except sqlite3.DatabaseError as error:
+            log.warning("file=%s quarantined why=%s", path, error)
+            for suffix in ("-wal", "-shm"):
+                Path(f"{path}{suffix}").unlink(missing_ok=True)
+            path.replace(f"{path}.damaged")
+            self._open(path)
+        self._ids: dict[SeriesKey, int] = {}
+        self._written_until = 0
+
+    def _open(self, path: Path) -> None:
+        self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        self._db.executescript(_SCHEMA)
+        self._db.execute("SELECT count(*) FROM series").fetchone()
+
+    def close(self) -> None:
+        """Close the database."""
+        self._db.close()
+
+    # --------------------------------------------------------------------------------- writing
+
+    def write(self, minutes: Iterable[Minute], marks: Iterable[Annotation] = ()) -> None:
+        """Write per-minute samples and annotations."""
+        with self._transaction():
+            rows = [self._row(minute) for minute in minutes]
+            self._db.executemany(
+                "INSERT OR REPLACE INTO points VALUES (?, ?, ?)",
+                [(*row.key, row.points.tobytes()) for row in rows],
+            )
+            placeholders = ", ".join("?" * (_WIDTH + 2))
+            self._db.executemany(
+                f"INSERT OR REPLACE INTO minutes VALUES ({placeholders})",
+                [(*row.key, *_padded(row.averages)) for row in rows],
+            )
+            sums = ", ".join(f"v{number} = v{number} + excluded.v{number}" for number in _COLUMNS)
+            self._db.executemany(
+                f"INSERT INTO minutes VALUES ({placeholders}) "
+                f"ON CONFLICT (series, at) DO UPDATE SET {sums}",
+                [(*key, *_padded(added)) for key, added in self._service_deltas(rows).items()],
+            )
+            self._db.executemany(
+                "INSERT INTO marks VALUES (?, ?, ?, ?, ?)",
+                [(mark.at_s, mark.what, mark.text, mark.service, mark.node) for mark in marks],
+            )
+        self._written_until = max((self._written_until, *(row.key[1] for row in rows)))
+
+    def _row(self, minute: Minute) -> _Row:
+        id_ = self._series_id(minute.series)
+        previous_averages: list[float] = []
+        if minute.at_s <= self._written_until or not self._written_until:
+            old = self._db.execute(
+                "SELECT points FROM points WHERE series = ? AND at = ?", (id_, minute.at_s)
+            ).fetchone()
+            if old is not None:
+                previous_averages = minute._replace(points=_decode_points(old[0])).averages()
+                minute = minute._replace(points=merge_points(_decode_points(old[0]), minute.points))
+        return _Row((id_, minute.at_s), minute, minute.points, minute.averages(), previous_averages)
+
+    def _service_deltas(self, rows: Iterable[_Row]) -> dict[tuple[int, int], list[float]]:
+        """Return the amounts that these rows add to their services' totals."""
+        deltas: dict[tuple[int, int], list[float]] = {}
+        for row in rows:
+            series, at_s, _ = row.minute
+            if series.subject is not Subject.TASK:
+                continue
+            key = self._series_id(SeriesKey(_SERVICE_TOTAL, "", series.service)), at_s
+            new = [
+                now - was
+                for now, was in zip(row.averages, row.previous_averages or _ZEROS, strict=False)
+            ]
+            old = deltas.get(key)
+            deltas[key] = new if old is None else [a + b for a, b in zip(old, new, strict=True)]
+        return deltas
+
+    def _series_id(self, series: SeriesKey) -> int:
+        if series not in self._ids:
+            subject, *rest = series
+            key = (subject if isinstance(subject, str) else subject.value, *rest)
+            self._db.execute(
+                "INSERT OR IGNORE INTO series (subject, node, service, name) VALUES (?, ?, ?, ?)",
+                key,
+            )
+            cursor = self._db.execute(
+                "SELECT id FROM series WHERE subject = ? AND node = ? AND service = ? AND name = ?",
+                key,
+            )
+            self._ids[series] = cursor.fetchone()[0]
+        return self._ids[series]
+
+    def downsample(self, now_s: int) -> None:
+        """Write the last hour's 15-minute averages and delete expired data."""
+        end = now_s // QUARTER_S * QUARTER_S
+        averages = ", ".join(f"sum(v{number}) * {MINUTE_S} / {QUARTER_S}.0" for number in _COLUMNS)
+        with self._transaction():
+            self._db.execute(
+                f"INSERT OR REPLACE INTO quarters SELECT series, at / {QUARTER_S} * {QUARTER_S}, "
+                f"{averages} FROM minutes WHERE at >= ? AND at < ? GROUP BY 1, 2",
+                (end - HOUR_S, end),
+            )
+            for table in ("points", "minutes"):
+                cutoff_s = now_s - HOUR_S - QUARTER_S
+                self._db.execute(f"DELETE FROM {table} WHERE at < ?", (cutoff_s,))
+            self._db.execute("DELETE FROM quarters WHERE at < ?", (now_s - RETENTION_S,))
+            self._db.execute("DELETE FROM marks WHERE at < ?", (now_s - RETENTION_S,))
+            if self._size() > SIZE_LIMIT_BYTES:
+                oldest = self._db.execute("SELECT min(at) FROM quarters").fetchone()[0] or now_s
+                size_cutoff_s = oldest + (now_s - oldest) // 10
+                self._db.execute("DELETE FROM quarters WHERE at < ?", (size_cutoff_s,))
+            self._db.execute(
+                "DELETE FROM series WHERE NOT EXISTS (SELECT 1 FROM quarters WHERE series = id) "
+                "AND NOT EXISTS (SELECT 1 FROM minutes WHERE series = id)"
+            )
+        self._ids.clear()
+
+    def _size(self) -> int:
+        """Return the number of bytes in use."""
+        pages, free, size = (
+            int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
+            for name in ("page_count", "freelist_count", "page_size")
+        )
+        return (pages - free) * size
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._db.execute("BEGIN")
+        try:
+            yield
+        except BaseException:
+            self._db.execute("ROLLBACK")
+            raise
+        self._db.execute("COMMIT")
+
+    # --------------------------------------------------------------------------------- reading
+
+    def read(self, query: RangeQuery, recent: Iterable[Minute] = ()) -> Table:
+        """Run a range query, including the `recent` minutes that are not on disk yet."""
+        scope, names, first_s, count, step_s = query
+        table = _TableBuilder(len(MEASURES[SUBJECTS[scope]]), first_s, count, step_s)
+        where, values = f"subject = '{SUBJECTS[scope].value}'", list[str]()
+        if names:
+            placeholders = ", ".join("?" * len(names))
+            where += f" AND ({_NAME_EXPRESSIONS[scope]} IN ({placeholders})"
+            values += names
+            if SUBJECTS[scope] not in (Subject.TASK, Subject.NODE):
+                where += f" OR service IN ({placeholders})"
+                values += names
+            where += ")"
+        span = (first_s, first_s + count * step_s)
+        if step_s < MINUTE_S:
+            rows = self._db.execute(
+                f"SELECT {_NAME_EXPRESSIONS[scope]}, at, points FROM series JOIN points ON series "
+                f"= id WHERE {where} AND at >= ? AND at < ?",
+                (*values, span[0] - MINUTE_S + STEP_S, span[1]),
+            )
+            for name, at_s, points in rows:
+                table.add_points(name, at_s, _decode_points(points))
+        else:
+            if scope is HistoryOf.SERVICES:
+                where = where.replace(f"'{Subject.TASK.value}'", f"'{_SERVICE_TOTAL}'", 1)
+            tier = "minutes" if step_s < QUARTER_S else "quarters"
+            tier_step_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
+            # Grouping dominates the query time, and is unnecessary when the step equals the tier's
+            # resolution.
+            value, grouping = f"sum(v{{}}) * {tier_step_s} / {step_s}.0", "GROUP BY 1, 2"
+            if step_s == tier_step_s:
+                value, grouping = "v{}", ""
+            sums = ", ".join(map(value.format, range(table.width)))
+            rows = self._db.execute(
+                f"SELECT {_NAME_EXPRESSIONS[scope]}, (at - {first_s}) / {step_s}, {sums} "
+                f"FROM series JOIN {tier} ON series = id "
+                f"WHERE {where} AND at >= ? AND at < ? {grouping}",
+                (*values, *span),
+            )
+            for row in rows:
+                table.add(row[0], row[1], row[2:])
+        for minute in recent:
+            if minute.at_s >= span[1]:
+                continue
+            name = series_name(scope, minute.series)
+            is_named = not names or name in names or minute.series.service in names
+            if minute.series.subject is SUBJECTS[scope] and is_named:
+                if step_s < MINUTE_S:
+                    table.add_points(name, minute.at_s, minute.points)
+                else:
+                    index = (minute.at_s - first_s) // step_s
+                    table.add(
+                        name, index, [average * MINUTE_S / step_s for average in minute.averages()]
+                    )
+        return table.columns()
+
+    def marks(self, since_s: int) -> tuple[Annotation, ...]:
+        """Return the annotations since the given time, oldest first."""
+        rows = self._db.execute(
+            "SELECT at, what, text, service, node FROM marks WHERE at >= ? ORDER BY at", (since_s,)
+        )
+        return tuple(
+            Annotation(at_s=at, what=what, text=text, service=service, node=node)
+            for at, what, text, service, node in rows
+        )
+
+
+class _TableBuilder:
+    """Accumulates a result table, summing points with the same name and time."""
+
+    def __init__(self, width: int, first_s: int, count: int, step_s: int) -> None:
+        self.width = width
+        self._steps: dict[str, list[Sequence[float | None]]] = {}
+        self._unknown = (None,) * width
+        self._first_s, self._count, self._step_s = first_s, count, step_s
+
+    def add(self, name: str, index: int, values: Sequence[float | None]) -> None:
+        """Add the values for one step. Missing values are None or NaN."""
+        if not 0 <= index < self._count:
+            return
+        steps = self._steps.get(name)
+        if steps is None:
+            steps = self._steps[name] = [self._unknown] * self._count
+        if steps[index] is not self._unknown:
+            values = list(map(_sum, steps[index], values))
+        steps[index] = values
+
+    def columns(self) -> Table:
+        """Return the points of each measure, keyed by name."""
+        return {
+            name: [
+                [math.nan if value is None else value for value in column]
+                for column in zip(*steps, strict=True)
+            ]
+            for name, steps in self._steps.items()
+        }
+
+    def add_points(self, name: str, at_s: int, points: Sequence[float]) -> None:
+        """Add all data points from one minute."""
+        weight = STEP_S / self._step_s
+        for number in range(POINTS):
+            values = points[number * self.width : (number + 1) * self.width]
+            if values[0] == values[0]:
+                index = (at_s + number * STEP_S - self._first_s) // self._step_s
+                self.add(name, index, [value * weight for value in values])
+
+
+def _sum(left: float | None, right: float | None) -> float | None:
+    """Add two values, ignoring None and NaN."""
+    if left is None or math.isnan(left):
+        return right
+    return left if right is None or math.isnan(right) else left + right
+
+
+def _padded(values: Sequence[float]) -> list[float | None]:
+    return [*values, *(None,) * (_WIDTH - len(values))]
+
+
+def _decode_points(data: bytes) -> array[float]:
+    points = array("f")
+    points.frombytes(data)
+    return points

@@ -1,0 +1,78 @@
+"""Retention periods, resolutions, queries and the storage interface for time series."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from skep.domain.messages.history import Annotation, HistoryOf, Subject
+from skep.manager.cluster.timeseries.core.minutes import Minute, SeriesKey
+
+HOUR_S = 3600
+QUARTER_S = 900
+RETENTION_S = 14 * 24 * HOUR_S
+"""Retention of the 15-minute averages. Finer resolutions are retained for an hour."""
+SUBJECTS: Mapping[HistoryOf, Subject] = {
+    HistoryOf.STACKS: Subject.TASK,
+    HistoryOf.SERVICES: Subject.TASK,
+    HistoryOf.TASKS: Subject.TASK,
+    HistoryOf.NODES: Subject.NODE,
+    HistoryOf.PORTS: Subject.PORT,
+    HistoryOf.HOSTS: Subject.HOST,
+    HistoryOf.PROTOCOLS: Subject.PROTOCOL,
+    HistoryOf.REVISIONS: Subject.REVISION,
+}
+
+Table = dict[str, list[list[float]]]
+"""The points of each measure, keyed by object name."""
+
+
+def series_name(scope: HistoryOf, series: SeriesKey) -> str:
+    """Return the name under which a series is reported in the given scope."""
+    match scope:
+        case HistoryOf.SERVICES:
+            return series.service
+        case HistoryOf.TASKS:
+            return f"{series.service}.{series.name}"
+        case HistoryOf.NODES:
+            return series.node
+        case HistoryOf.PORTS:
+            return f"{series.service}:{series.name}"
+        case HistoryOf.REVISIONS:
+            return f"{series.service} revision {series.name}"
+    return series.name
+
+
+class RangeQuery(NamedTuple):
+    """A query for `steps` points, `step_s` apart, starting at `first_s`.
+
+    It covers the objects in `names`, or all objects in the scope if `names` is empty.
+    """
+
+    scope: HistoryOf
+    names: tuple[str, ...]
+    first_s: int
+    steps: int
+    step_s: int
+
+
+class TimeSeriesStorage(Protocol):
+    """Persistent storage for time series. Methods raise OSError on failure."""
+
+    async def open(self) -> None:
+        """Open the storage, creating it if necessary."""
+
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
+        """Write per-minute samples and annotations."""
+
+    async def downsample(self, now_s: int) -> None:
+        """Write the last hour's 15-minute averages and delete expired data."""
+
+    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+        """Run a range query, including the `recent` minutes that are not written yet."""
+
+    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
+        """Return the annotations since the given time, oldest first."""
+
+    async def close(self) -> None:
+        """Close the storage."""

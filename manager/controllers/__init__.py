@@ -1,0 +1,1 @@
+"""Optional controllers on the leader. Each is imported and started on first use."""

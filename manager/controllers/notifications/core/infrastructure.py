@@ -1,0 +1,145 @@
+"""The conditions of nodes, managers, disks and certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from functools import partial
+
+from skep.domain.base import SECOND_NS
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Service, Task
+from skep.explain import datapaths
+from skep.explain.text import join_names
+from skep.manager.cluster.certificates.core.expiry import list_expirations
+from skep.manager.controllers.notifications.core.conditions import Condition, State
+from skep.manager.controllers.notifications.core.diagnosis import describe_service
+from skep.manager.controllers.notifications.core.outbox import DESCRIBED_LIMIT, format_utc
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+
+# Long enough for an agent to restart, and for most of the node's tasks to be replaced.
+NODE_DELAY_S = 15.0
+# If the whole machine is lost, its node is marked as down within this time by default. With a
+# longer node timeout, the threat to the quorum is reported first.
+MANAGER_DELAY_S = 30.0
+# Garbage collection may free enough space.
+DISK_DELAY_S = 30.0
+# Traffic is rerouted within seconds, so a brief failure needs no message.
+PATHS_DELAY_S = 15.0
+EXPIRY_WARNING_NS = 14 * 86_400 * SECOND_NS
+# Automatic renewals are due while at least a fifth of the lifetime remains.
+EXPIRY_WARNING_FRACTION = 1 / 6
+
+_CERTIFICATES = {
+    "ca": ("The cluster's root certificate", "Rotate it: skep ca rotate"),
+    "node": ("The certificate of node {}", "It was not renewed. Check the node's logs."),
+    "user": ("The certificate of user {}", "Issue a new one: skep user rotate {}"),
+    "ingress": ("The certificate for {}", "Details: skep ingress ls"),
+}
+
+
+def observe_nodes(view: View, unreachable: Collection[str], now_ns: int) -> Iterator[Condition]:
+    """Yield the conditions of all nodes. `unreachable` has the node IDs of lost managers."""
+    for node in tuple(view.all(Node)):
+        yield _check_node(view, node, unreachable, now_ns)
+        yield _check_disk(node)
+        yield _check_paths(node)
+        # The state of a node that runs tasks reflects only its agent.
+        if node.control_address and node.runs_tasks:
+            yield _check_manager(view, node, unreachable)
+
+
+def _check_node(view: View, node: Node, unreachable: Collection[str], now_ns: int) -> Condition:
+    key, subject = f"node/{node.id}", f"{'Node' if node.runs_tasks else 'Manager'} {node.name}"
+    if node.state is NodeState.UNKNOWN or node.is_unresponsive or node.is_rebooting:
+        return Condition(key, State.UNKNOWN)
+    if node.state is NodeState.READY:
+        return Condition(key, State.HEALTHY, f"{subject} has recovered")
+    describe = partial(_describe_loss, view, node, unreachable, now_ns)
+    return Condition(key, State.FAILING, f"{subject} is down", describe, NODE_DELAY_S)
+
+
+def _describe_loss(view: View, node: Node, unreachable: Collection[str], now_ns: int) -> list[str]:
+    lines = ["It has stopped sending heartbeats. Check the machine and its network."]
+    if node.id in unreachable:
+        lines += _describe_quorum(view, unreachable)
+    service_ids = {task.service_id for task in view.tasks_of_node(node.id) if _is_lost(task)}
+    services = filter(None, (view.get(Service, service_id) for service_id in service_ids))
+    down: list[Service] = []
+    running: list[Service] = []
+    for service in sorted(services, key=lambda service: service.name):
+        if not (service.spec.mode.is_job or service.is_stopped or service.is_removing):
+            is_up = any(map(is_running, view.tasks_of_service(service.id)))
+            (running if is_up else down).append(service)
+    for label, group in (("Services down", down), ("Running on other nodes", running)):
+        if group:
+            lines.append(f"{label}: {join_names([service.name for service in group])}")
+    for service in down[:DESCRIBED_LIMIT]:
+        lines += ["", *describe_service(view, service, now_ns)]
+    return lines
+
+
+def _is_lost(task: Task) -> bool:
+    return not task.trial_node_id and (task.lost_at_ns is not None or not task.is_terminal)
+
+
+def _check_manager(view: View, node: Node, unreachable: Collection[str]) -> Condition:
+    key = f"manager/{node.id}"
+    if node.id not in unreachable:
+        return Condition(key, State.HEALTHY, f"Manager {node.name} has recovered")
+    if node.state is not NodeState.READY or node.is_rebooting:
+        return Condition(key, State.UNKNOWN)
+    describe = partial(_describe_quorum, view, unreachable)
+    return Condition(key, State.FAILING, f"Manager {node.name} is down", describe, MANAGER_DELAY_S)
+
+
+def _describe_quorum(view: View, unreachable: Collection[str]) -> list[str]:
+    managers = [node.id for node in view.all(Node) if node.control_address]
+    reachable = sum(node_id not in unreachable for node_id in managers)
+    return [
+        f"{reachable} of {len(managers)} managers are reachable, and the cluster needs "
+        f"{len(managers) // 2 + 1}. Details: skep cluster status"
+    ]
+
+
+def _check_paths(node: Node) -> Condition:
+    key = f"paths/{node.id}"
+    if not node.is_responsive:
+        return Condition(key, State.UNKNOWN)
+    if not node.path_faults:
+        title = f"Node {node.name} has no failed data paths anymore"
+        return Condition(key, State.HEALTHY, title, delay_s=PATHS_DELAY_S)
+    problem = "is isolated from other nodes" if node.is_isolated else "has failed data paths"
+    details = [*datapaths.describe_node(node), "Details: skep network doctor"]
+    return Condition(key, State.FAILING, f"Node {node.name} {problem}", details.copy, PATHS_DELAY_S)
+
+
+def _check_disk(node: Node) -> Condition:
+    key, description = f"disk/{node.id}", node.description
+    if node.state is not NodeState.READY:
+        return Condition(key, State.UNKNOWN)
+    if not description.disk_alert:
+        title = f"Node {node.name} has enough disk space again"
+        return Condition(key, State.HEALTHY, title, delay_s=DISK_DELAY_S)
+    stage = "full" if description.disk_problem or description.is_engine_disk_full else "filling up"
+    title = f"A disk of node {node.name} is {stage}"
+    return Condition(
+        key, State.FAILING, title, lambda: [description.disk_alert], DISK_DELAY_S, stage
+    )
+
+
+def observe_certificates(view: View, now_ns: int) -> Iterator[Condition]:
+    """Yield the conditions of all certificates."""
+    for certificate in list_expirations(view):
+        key = f"certificate/{certificate.kind}/{certificate.name}"
+        subject, advice = (t.format(certificate.name) for t in _CERTIFICATES[certificate.kind])
+        remaining_ns = certificate.expires_at_ns - now_ns
+        node = view.named(Node, certificate.name) if certificate.kind == "node" else None
+        if remaining_ns > min(EXPIRY_WARNING_NS, certificate.lifetime_ns * EXPIRY_WARNING_FRACTION):
+            yield Condition(key, State.HEALTHY, f"{subject} was renewed")
+        elif node is not None and node.state is NodeState.DOWN:
+            yield Condition(key, State.SUPPRESSED)
+        else:
+            stage = "expires soon" if remaining_ns > 0 else "has expired"
+            details = [f"Expiration: {format_utc(certificate.expires_at_ns)}", advice]
+            yield Condition(key, State.FAILING, f"{subject} {stage}", details.copy, stage=stage)

@@ -1,0 +1,217 @@
+"""The conditions of services, scheduled jobs and releases."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from skep.domain.base import SECOND_NS
+from skep.domain.crashes import CrashFinder, is_crash
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import FAILURES, TaskState
+from skep.domain.spec.jobs import RunState
+from skep.domain.spec.service import StackSpec
+from skep.domain.stackstatus import has_failed
+from skep.manager.controllers.notifications.core.conditions import Condition, State
+from skep.manager.controllers.notifications.core.diagnosis import describe_service
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator.core.slots import is_running, slots_of
+
+# Longer than a restart, and than the detection of a lost node that would explain the failure.
+FAILURE_DELAY_S = 30.0
+# A rollout usually handles its own failures, which are then reported as a failed release.
+ROLLOUT_DELAY_S = 120.0
+# For tasks that are starting without errors, which may include pulling an image.
+STARTUP_DELAY_S = 300.0
+# A backup, restore or move that stops a service for longer than this may be stuck.
+HOLD_LIMIT_S = 1800.0
+
+
+def is_node_down(view: View, node_id: str | None) -> bool:
+    """Return whether a node exists and is down."""
+    node = view.get(Node, node_id or "")
+    return node is not None and node.state is NodeState.DOWN
+
+
+class Workloads:
+    """Evaluates the workloads once. Previews and one-off runs are not monitored."""
+
+    def __init__(self, view: View, now_ns: int) -> None:
+        self._view = view
+        self._now_ns = now_ns
+        self._is_interrupted: dict[str, bool] = {}
+
+    def observe(self) -> Iterator[Condition]:
+        """Yield all conditions. The view may change between two of them."""
+        for stack in tuple(self._view.all(Stack)):
+            if _is_monitored(stack):
+                yield self._check_release(stack)
+        for service in tuple(self._view.all(Service)):
+            owner = self._view.get(Stack, service.stack_id or "")
+            if not _is_monitored(owner, service):
+                continue
+            if service.spec.schedule is not None:
+                yield self._check_job(service, owner)
+            elif not service.spec.mode.is_job:
+                yield self._check_update(service, owner)
+                if service.spec.replicas or service.is_sleeping or not service.spec.mode.is_counted:
+                    yield self._check_service(service, owner)
+
+    def observe_release(self, row: Stack | Service) -> Condition | None:
+        """Return the condition of a row's latest release, or None if it is not monitored."""
+        if isinstance(row, Stack):
+            return self._check_release(row) if _is_monitored(row) else None
+        owner = self._view.get(Stack, row.stack_id or "")
+        is_monitored = _is_monitored(owner, row) and not row.spec.mode.is_job
+        return self._check_update(row, owner) if is_monitored else None
+
+    def _describe(self, service: Service) -> partial[list[str]]:
+        return partial(describe_service, self._view, service, self._now_ns)
+
+    def _check_release(self, stack: Stack) -> Condition:
+        key, update = f"release/{stack.id}", stack.update
+        if update is None or update.state.is_active:
+            return Condition(key, State.UNKNOWN)
+        if not has_failed(update):
+            title = f"Stack {stack.name} was deployed successfully (revision {stack.revision})"
+            return Condition(key, State.HEALTHY, title)
+        outcome = "was partially rolled back" if update.partial else "was rolled back"
+        outcome = "is paused" if update.state.is_paused else outcome
+
+        def describe() -> list[str]:
+            service = self._view.named(Service, update.failed)
+            culprit = [f"Service {update.failed} failed."] if update.failed else []
+            details = self._describe(service)()[:-1] if service else []
+            return [*culprit, *details, f"Details: skep stack why {stack.name}"]
+
+        title = f"Release of stack {stack.name} failed and {outcome}"
+        return Condition(key, State.FAILING, title, describe, 0.0, str(update.revision))
+
+    def _check_update(self, service: Service, stack: Stack | None) -> Condition:
+        key, update = f"release/{service.id}", service.update
+        if update is None or update.state.is_active:
+            return Condition(key, State.UNKNOWN)
+        if not update.state.is_paused and not service.is_rolled_back:
+            return Condition(key, State.HEALTHY, f"Service {service.name} was updated successfully")
+        if stack is not None and _is_reported_with_stack(update.started_at_ns, stack):
+            return Condition(key, State.UNKNOWN)
+        outcome = "is paused" if update.state.is_paused else "was rolled back"
+        title = f"Update of service {service.name} failed and {outcome}"
+        describe = self._describe(service)
+        return Condition(key, State.FAILING, title, describe, 0.0, str(update.revision))
+
+    def _check_job(self, service: Service, stack: Stack | None) -> Condition:
+        key, runs = f"job/{service.id}", service.job.runs if service.job else ()
+        finished = [run for run in runs if run.state in (RunState.COMPLETE, RunState.FAILED)]
+        if not finished:
+            return Condition(key, State.UNKNOWN)
+        run = max(finished, key=lambda run: (run.ended_ns or 0, run.number))
+        if run.state is RunState.COMPLETE:
+            return Condition(key, State.HEALTHY, f"Scheduled job {service.name} succeeded")
+        if self._is_failure_expected(service, stack):
+            return Condition(key, State.SUPPRESSED)
+        title = f"Scheduled job {service.name} {run.status} (run {run.number})"
+        return Condition(key, State.FAILING, title, self._describe(service), 0.0)
+
+    def _check_service(self, service: Service, stack: Stack | None) -> Condition:
+        key = f"service/{service.id}"
+        tasks = [task for task in self._view.tasks_of_service(service.id) if not task.trial_node_id]
+        if service.canary is not None and not service.canary.share:
+            tasks = [task for task in tasks if not service.is_canary_task(task)]
+        is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
+        if service.is_sleeping or (is_up and not is_looping):
+            return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")
+        for hold in service.holds:
+            is_overdue = self._now_ns - hold.changed_at_ns > HOLD_LIMIT_S * SECOND_NS
+            if is_overdue and not is_up and not self._is_stranded(service):
+                title = f"Service {service.name} is still stopped: {hold.reason}"
+                return Condition(key, State.FAILING, title, self._describe(service))
+        if self._is_failure_expected(service, stack):
+            return Condition(key, State.SUPPRESSED)
+        slots = slots_of(tasks, service.task_revision).values()
+        if slots and all(_has_completed(service, slot.current) for slot in slots):
+            return Condition(key, State.HEALTHY, f"Service {service.name} has completed")
+        if not is_looping and not any(_is_blocked(slot.tasks) for slot in slots):
+            delay_s = STARTUP_DELAY_S
+        elif service.update is not None and service.update.state.is_active:
+            delay_s = ROLLOUT_DELAY_S
+        else:
+            delay_s = FAILURE_DELAY_S
+        title = f"Service {service.name} is {'crash-looping' if is_looping else 'down'}"
+        return Condition(key, State.FAILING, title, self._describe(service), delay_s)
+
+    def _is_failure_expected(self, service: Service, stack: Stack | None) -> bool:
+        """Return whether a lost node or a hold has stopped a service or one of its dependencies."""
+        view = self._view
+        finder = CrashFinder(
+            stack.spec if stack else StackSpec(name=""),
+            (),
+            0,
+            lambda name: view.named(Service, name),
+            view.tasks_of_service,
+            lambda node_id: view.get(Node, node_id),
+        )
+        for candidate in (service, *finder.find_dependencies(service.spec)):
+            if candidate.id not in self._is_interrupted:
+                is_held = bool(candidate.holds)
+                self._is_interrupted[candidate.id] = is_held or self._is_stranded(candidate)
+            if self._is_interrupted[candidate.id]:
+                return True
+        return False
+
+    def _is_stranded(self, service: Service) -> bool:
+        """Return whether every slot that ever ran has been out of service since its node was lost.
+
+        The node's notification covers such a service, but must not hide later, unrelated failures.
+        """
+        tasks = self._view.tasks_of_service(service.id)
+        slots = slots_of(filter(self._had_time_to_start, tasks), service.task_revision).values()
+        return bool(slots) and all(is_node_down(self._view, s.tasks[-1].node_id) for s in slots)
+
+    def _had_time_to_start(self, task: Task) -> bool:
+        if task.node_id is None or task.is_canceled or task.trial_node_id:
+            return False
+        return (
+            task.healthy_at_ns is not None
+            or task.lost_at_ns is not None
+            or task.status.state in FAILURES
+            or self._now_ns - task.created_at_ns > STARTUP_DELAY_S * SECOND_NS
+        )
+
+
+def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:
+    if stack is not None and (stack.expires_at_ns is not None or stack.is_removing):
+        return False
+    if service is None:
+        return True
+    return not (service.is_removing or service.is_stopped) and service.one_off is None
+
+
+def _is_reported_with_stack(started_at_ns: int, stack: Stack) -> bool:
+    """Return whether a service's failed update is part of, or superseded by, a stack's release."""
+    release = stack.update
+    if release is None:
+        return False
+    if release.state.is_active or started_at_ns < release.started_at_ns:
+        return True
+    return has_failed(release) and started_at_ns <= (release.finished_at_ns or started_at_ns)
+
+
+def _is_crash_looping(service: Service, tasks: Sequence[Task]) -> bool:
+    slots = {t.slot for t in tasks if t.steady_after_ns and t.is_wanted and t.lost_at_ns is None}
+    return bool(slots) and any(t.slot in slots and is_crash(service.spec, t) for t in tasks)
+
+
+def _has_completed(service: Service, task: Task) -> bool:
+    is_complete = task.status.state is TaskState.COMPLETE
+    return task.is_done or (is_complete and not is_crash(service.spec, task))
+
+
+def _is_blocked(history: Sequence[Task]) -> bool:
+    """Return whether a slot without a running task is failing, rather than just starting."""
+    status = history[-1].status
+    return status.state in (TaskState.RUNNING, TaskState.COMPLETE) or any(
+        task.status.error for task in history[-2:]
+    )

@@ -1,0 +1,1 @@
+"""The replicated database, and the building blocks for reading and writing it."""

@@ -1,0 +1,1 @@
+"""Long-running operations: one table, one controller, and a package for each kind."""

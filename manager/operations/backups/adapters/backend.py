@@ -1,0 +1,158 @@
+"""Performs the I/O of backups, using restic on the leader and jobs on nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+
+from skep.api import codec
+from skep.domain.base import NodeId, replace
+from skep.domain.messages.backups import BackupJob
+from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.messages.peers import StoreJob
+from skep.domain.rows.backups import Backup, RepositoryLocation
+from skep.errors import CallError, Rejected, StreamBroken
+from skep.explain.text import printable
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.volumes import NullStream
+from skep.manager.operations.backups.access import repository_for_manager, repository_for_worker
+from skep.manager.operations.backups.cluster import save_cluster
+from skep.manager.operations.backups.context import SavedSnapshot
+from skep.manager.operations.backups.core.runs import (
+    ERROR_LIMIT,
+    RUNS_LIMIT,
+    BackupFailed,
+    RepositoryDamaged,
+)
+from skep.manager.operations.backups.core.sources import RunningTask
+from skep.manager.operations.backups.jobs import run_job
+from skep.manager.operations.backups.store_jobs import connect_repository, run_store_job
+from skep.restic.errors import Failure, ResticError
+from skep.restic.runner import Restic
+
+
+class ResticBackend:
+    """The production implementation of `BackupBackend`."""
+
+    def __init__(self, execs: ExecProxy) -> None:
+        self._execs = execs
+        # The volumes of a stopped service are exempt from the limit on runs.
+        self._readers = asyncio.Semaphore(RUNS_LIMIT + 1)
+
+    def is_connected(self, node_id: NodeId) -> bool:
+        sessions = self._execs.leader.dispatcher
+        return sessions is not None and sessions.session_of(node_id) is not None
+
+    async def run_hook(self, task: RunningTask, command: ExecSpec) -> None:
+        sessions, stream = self._execs.leader.dispatcher, _HookStream()
+        if sessions is None:
+            raise BackupFailed("this manager is not the leader")
+        request = ExecStreamRequest(
+            stream_id=self._execs.env.ids.new_id(),
+            task_id=task.task.id,
+            spec=command,
+            is_confined=command.is_confined,
+        )
+        try:
+            await self._execs.run_on_node(stream, task.node_id, request, sessions)
+        except (CallError, Rejected, StreamBroken) as error:
+            raise BackupFailed("it could not be run", printable(str(error)[:ERROR_LIMIT])) from None
+        if stream.exit_code != 0:
+            output = printable(stream.output.decode(errors="replace")).strip()
+            raise BackupFailed(f"exit code {stream.exit_code}", output)
+
+    async def prepare(self, location: RepositoryLocation) -> None:
+        async with self._open(location) as restic:
+            try:
+                await restic.unlock(remove_all=True)
+            except ResticError as error:
+                if error.failure is not Failure.MISSING:
+                    raise
+                await restic.init()
+
+    async def list_snapshots(self, location: RepositoryLocation) -> Mapping[str, Collection[str]]:
+        async with self._open(location) as restic:
+            return {snapshot.id: snapshot.tags for snapshot in await restic.snapshots()}
+
+    async def save_volume(
+        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob
+    ) -> SavedSnapshot:
+        with self._translate_errors(location):
+            repository = repository_for_worker(self._execs.store.tables, location)
+            result = await run_job(self._execs, node_id, replace(job, repository=repository))
+        return SavedSnapshot(result.snapshot_id)
+
+    async def save_cluster(
+        self, location: RepositoryLocation, tag: str, previous: Backup | None
+    ) -> SavedSnapshot:
+        async with self._open(location) as restic:
+            saved = await save_cluster(self._execs, restic, tag, previous)
+        return SavedSnapshot(saved.snapshot_id, saved.image_snapshot_ids, saved.problem)
+
+    async def read_back(self, location: RepositoryLocation, snapshot_id: str) -> int:
+        async with self._readers, self._open(location) as restic:
+            return await restic.read_back(snapshot_id)
+
+    async def is_intact(self, location: RepositoryLocation) -> bool:
+        async with self._readers, self._open(location) as restic:
+            with contextlib.suppress(ResticError):
+                await restic.check()
+                return True
+        return False
+
+    async def forget(self, location: RepositoryLocation, snapshot_ids: Collection[str]) -> None:
+        async with self._open(location) as restic:
+            await restic.forget(snapshot_ids)
+
+    async def delete_from_node(self, node_id: NodeId, location: RepositoryLocation) -> None:
+        with self._translate_errors(location):
+            await run_store_job(self._execs, node_id, StoreJob(path=location.path, delete=True))
+
+    @contextlib.asynccontextmanager
+    async def _open(self, location: RepositoryLocation) -> AsyncIterator[Restic]:
+        with self._translate_errors(location):
+            repository = repository_for_manager(self._execs.store.tables, location)
+            async with connect_repository(self._execs, repository) as connected:
+                yield Restic(connected)
+
+    @contextlib.contextmanager
+    def _translate_errors(self, location: RepositoryLocation) -> Iterator[None]:
+        """Raise BackupFailed, with file names, addresses and task output only in its detail."""
+        try:
+            yield
+        except ResticError as error:
+            raise self._describe(location, error.failure, str(error)) from None
+        except CallError as error:
+            if failure := error.details.get("failure"):
+                raise self._describe(location, Failure(failure), error.message) from None
+            message, _, output = error.message.partition("\n")
+            raise BackupFailed(message, printable(output)) from None
+
+    def _describe(self, location: RepositoryLocation, failure: Failure, text: str) -> BackupFailed:
+        first_line, _, output = text.partition("\n")
+        summary, _, cause = first_line.partition(": ")
+        detail = printable(f"{cause} {output}").strip()
+        if failure is Failure.NOT_INSTALLED:
+            return BackupFailed(first_line)
+        if failure is Failure.WRONG_PASSWORD and not any(
+            backup.repository == location for backup in self._execs.store.tables.all(Backup)
+        ):
+            return BackupFailed(
+                f"destination {location.destination} holds the backups of another cluster; use a "
+                "different bucket or path"
+            )
+        is_damage = failure in (Failure.DAMAGED, Failure.MISSING, Failure.WRONG_PASSWORD)
+        return (RepositoryDamaged if is_damage else BackupFailed)(summary, detail)
+
+
+class _HookStream(NullStream):
+    """Takes the place of an exec client, and retains the end of the command's output."""
+
+    output = b""
+    exit_code: int | None = None
+
+    async def send(self, frame: bytes) -> None:
+        output = codec.decode(ExecOutput, frame)
+        self.output = (self.output + output.data)[-ERROR_LIMIT:]
+        self.exit_code = output.exit_code

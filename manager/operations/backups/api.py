@@ -1,0 +1,166 @@
+"""Handlers for ListBackups, RunBackup and RemoveBackup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from skep.domain.base import replace
+from skep.domain.messages.catalog import (
+    ListBackupsRequest,
+    ListBackupsResponse,
+    RunBackupRequest,
+    RunBackupResponse,
+)
+from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupSeries, UncoveredData
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.users import User, UserRole
+from skep.errors import CallError, Code
+from skep.manager.cluster.context import ApiContext
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.rpc.pauses import with_pauses
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core import catalog
+from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
+from skep.manager.operations.backups.core.health import list_health
+from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
+from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.operations.backups.core.sources import list_foreign_tasks
+from skep.manager.operations.backups.core.stores import why_unavailable
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.authorization.core.ownership import Owners
+from skep.manager.workloads.authorization.core.permissions import (
+    check_rows,
+    check_volume,
+    limited_user,
+)
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.volumes import uses
+
+
+async def list_backups(context: ApiContext, request: ListBackupsRequest) -> ListBackupsResponse:
+    """Return the series and backups of the caller's stacks, and the data that is not covered."""
+    view, user, ref = context.store.tables, context.user, request.ref
+    coverage, owners = Coverage(view), Owners(view)
+    gaps: list[UncoveredData] = []
+    rows: list[Volume | Service] = [*view.all(Volume), *view.all(Service)]
+    async for row in with_pauses(context.env, () if request.status_only else rows):
+        gaps += (gap for gap in coverage.find_gaps(row) if user is None or user.covers(gap.stack))
+    series = {
+        row.id: _redact(row, user)
+        for row in view.all(BackupSeries)
+        if ref in ("", row.id, row.volume, row.stack, row.service)
+        and _is_visible(owners.stack_of(row), user)
+    }
+    health = [row for row in list_health(view, context.store.wall_ns) if row.series_id in series]
+    backups = () if request.status_only else view.all(Backup)
+    visible = (
+        replace(backup, unavailable_reason=why_unavailable(view, backup.repository))
+        for backup in backups
+        if backup.series_id in series
+    )
+    selected = (gap for gap in gaps if ref in ("", gap.name, gap.stack, gap.service))
+    return ListBackupsResponse(
+        series=tuple(series[row.series_id] for row in health),
+        health=tuple(health),
+        backups=tuple(sorted(visible, key=lambda backup: -backup.taken_at_ns)),
+        uncovered=tuple(dict.fromkeys(selected)),
+        is_paused=get_settings(view).is_paused,
+    )
+
+
+def _is_visible(stack: str | None, user: User | None) -> bool:
+    return user is None or (not user.stacks if stack is None else user.covers(stack))
+
+
+def _redact(series: BackupSeries, user: User | None) -> BackupSeries:
+    if user is None:
+        return series
+    can_see = user.role is UserRole.DEPLOYER and series.volume and user.covers(series.service_stack)
+    return series if can_see else replace(series, error_detail="")
+
+
+def run_backup(
+    tx: Transaction, request: RunBackupRequest, new_id: Callable[[], str]
+) -> RunBackupResponse:
+    """Request a backup of a volume, a service's or stack's volumes, or everything.
+
+    Raises:
+        CallError: Nothing matches the request, or backups are paused.
+    """
+    _check_not_paused(tx)
+    user, series_ids = limited_user(tx, tx.caller), []
+    for volume in _select_volumes(tx, request.ref, user):
+        for copy, series_id in sync_volume(tx, volume.name, new_id, unscheduled=True):
+            if request.ref == volume.name or not copy.exclusion:
+                if user is not None:
+                    _check_copy(tx, user, copy)
+                series_ids.append(series_id)
+    is_cluster = not request.ref or (request.ref == CLUSTER_SERIES and not series_ids)
+    if user is None and get_settings(tx).policy is not None and (is_cluster or series_ids):
+        # Until the cluster's backup lists the new backups, a disaster recovery cannot find them.
+        sync_cluster(tx)
+        series_ids.append(CLUSTER_SERIES)
+    if not series_ids:
+        raise failed_precondition(
+            f"{request.ref or 'the cluster'} has nothing to back up: only volumes that a service "
+            "outside a preview uses can be backed up; see 'skep backup status'"
+        )
+    for series_id in series_ids:
+        series = catalog.get_series(tx, series_id)
+        checked_at_ns = 0 if request.check else series.checked_at_ns
+        tx.update(replace(series, requested_at_ns=tx.now_ns, checked_at_ns=checked_at_ns))
+    return RunBackupResponse(series_ids=tuple(series_ids), requested_at_ns=tx.now_ns)
+
+
+def _check_copy(view: View, user: User, copy: VolumeCopy) -> None:
+    """Deny a backup that would stop a service, or run its commands, outside the user's stacks."""
+    check_volume(view, user, copy.volume)
+    stopped = list_foreign_tasks(view, copy) if copy.spec.stop else ()
+    check_rows(view, user, (copy.service, *stopped))
+
+
+def _select_volumes(view: View, ref: str, user: User | None) -> list[Volume]:
+    if (volume := view.named(Volume, ref)) is not None:
+        return [volume]
+    volumes = [row for row in view.all(Volume) if user is None or user.covers(row.stack)]
+    if not ref:
+        return volumes
+    services = [row for row in view.all(Service) if ref in (row.name, stack_name(view, row))]
+    if not services and ref != CLUSTER_SERIES:
+        raise CallError(Code.NOT_FOUND, f"volume, service or stack {ref[:100]!r} not found")
+    return [
+        row
+        for row in volumes
+        if any(
+            service.name in row.anonymous.services
+            if row.anonymous
+            else uses(service.spec, row.name)
+            for service in services
+        )
+    ]
+
+
+def remove_backup(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
+    """Remove a backup from the catalog. Its data is deleted in the background.
+
+    Raises:
+        CallError: The backup does not exist or is being restored, or backups are paused.
+    """
+    backup = find(tx, Backup, request.ref)
+    _check_not_paused(tx)
+    if backup.id in catalog.list_in_use(tx):
+        raise failed_precondition(
+            f"backup {backup.id} is being restored or verified; wait for that to finish"
+        )
+    catalog.remove(tx, backup)
+    return RemoveResponse(id=backup.id, name=backup.id)
+
+
+def _check_not_paused(view: View) -> None:
+    if get_settings(view).is_paused:
+        raise failed_precondition(
+            "backups are paused because this cluster was restored; once the old cluster is shut "
+            "down, run 'skep cluster resume'"
+        )

@@ -1,0 +1,219 @@
+"""Rejects backup settings that cannot work in this cluster, and warns about weak settings.
+
+Only new settings are rejected. A lost node or a restricted destination must not prevent an urgent
+release or a rollback, so existing settings produce a warning instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.backups import why_cannot_back_up
+from skep.domain.messages.peers import peer_port
+from skep.domain.rows.nodes import Node, NodeRole
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.backups import NODES_DESTINATION, BackupPolicy, BackupSpec
+from skep.domain.spec.schedules import next_run_ns
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import StorageKind, named_targets, normalize_path, storage_of
+from skep.errors import CallError
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.coverage import resolve_policy
+from skep.manager.operations.backups.core.destinations import get_destination
+from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+# The leader reads back every backup and stores a row for it, so deployers have limits.
+DEPLOYER_RUNS_PER_HOUR = 4
+DEPLOYER_RETAINED_BACKUPS = 100
+
+NODES_WARNING = (
+    "backups on the cluster's own nodes do not survive the loss of the cluster; an admin can add "
+    "S3 or SFTP storage with 'skep backup destination add'"
+)
+
+
+def check_services(
+    tx: Transaction, stack: str, specs: Mapping[str, ServiceSpec], *, is_preview: bool
+) -> tuple[str, ...]:
+    """Validate the specs of one request, keyed by their field paths, and return warnings.
+
+    Raises:
+        CallError: A service has new backup settings that cannot work.
+    """
+    row = tx.named(Stack, stack)
+    if is_preview or (row is not None and row.expires_at_ns is not None):
+        schedules = (spec.backup.policy.schedule for spec in specs.values() if spec.backup)
+        return ("previews are not backed up; x-backup schedules are ignored",) * any(schedules)
+    warnings: list[str] = []
+    for field, spec in specs.items():
+        if spec.backup is not None and _is_new(tx, row, spec):
+            _check_service(tx, stack, spec, spec.backup, f"{field}.backup")
+        if spec.backup is not None and spec.backup.is_disabled:
+            continue
+        warnings += _list_bind_warnings(tx, spec)
+        warnings += list_warnings(tx, stack, spec)
+    return tuple(dict.fromkeys(warnings))
+
+
+def find_cluster_problem(view: View, policy: BackupPolicy, stack: str | None) -> str:
+    """Return why no backup can succeed with a resolved policy. Nodes that are down still count."""
+    try:
+        get_destination(view, policy.destination, stack)
+    except CallError as error:
+        return error.message
+    if not policy.schedule:
+        return ""
+    reasons = [why_cannot_back_up(node) for node in view.all(Node) if node.runs_tasks]
+    if reasons and all(reasons):
+        return f"no node can run backups: {reasons[0]}"
+    managers = [node for node in view.all(Node) if node.role is NodeRole.MANAGER]
+    if managers and all(node.runs_tasks and why_cannot_back_up(node) for node in managers):
+        return f"no manager can verify backups: {why_cannot_back_up(managers[0])}"
+    stores = sum(bool(peer_port(node.description)) for node in view.all(Node))
+    if policy.destination == NODES_DESTINATION and stores < 2:
+        return (
+            "no other node can store the backups; add a node, or use S3 or SFTP with 'skep backup "
+            "destination add'"
+        )
+    return ""
+
+
+def list_cluster_warnings(view: View, policy: BackupPolicy) -> Iterator[str]:
+    """Yield the warnings about a resolved policy that do not depend on a service."""
+    if policy.destination == NODES_DESTINATION:
+        yield NODES_WARNING
+    if get_settings(view).is_paused:
+        yield "backups are paused until an admin runs 'skep cluster resume'"
+    nodes = [node for node in view.all(Node) if node.runs_tasks and why_cannot_back_up(node)]
+    if nodes:
+        names = ", ".join(node.name for node in nodes)
+        yield f"volumes on {names} cannot be backed up: {why_cannot_back_up(nodes[0])}"
+    if managers := [node.name for node in nodes if node.role is NodeRole.MANAGER]:
+        yield f"all backups fail while {' or '.join(managers)} is the leader, which verifies them"
+
+
+def _describe_inconsistency(service: str) -> str:
+    """Return the warning for a service that keeps writing while its files are backed up."""
+    return (
+        f"{service}: backups are possibly inconsistent, because files are read while it runs; for "
+        "a database, set 'dump' or 'stop' in x-backup"
+    )
+
+
+def _is_new(view: View, stack: Stack | None, spec: ServiceSpec) -> bool:
+    """Return whether no stored revision of the service has these backup settings and mounts."""
+    service = view.named(Service, spec.name)
+    known = [] if service is None else [row.spec for row in view.revisions_of(service.id)]
+    for revision in () if stack is None else revisions_of(view, stack):
+        known += (old for old in revision.spec.services if old.name == spec.name)
+    candidates = (old for old in known if old.backup == spec.backup)
+    return all(storage_of(old) != storage_of(spec) for old in candidates)
+
+
+def _check_service(
+    tx: Transaction, stack: str, spec: ServiceSpec, backup: BackupSpec, field: str
+) -> None:
+    if backup.is_disabled:
+        return
+    policy = resolve_policy(backup.policy, get_settings(tx).policy)
+    problem = _find_volume_problem(tx, spec, backup)
+    if backup.policy.schedule or backup.policy.destination:
+        problem = problem or find_cluster_problem(tx, policy, stack)
+    if tx.caller is not None and tx.caller.identity.role.is_limited:
+        problem = problem or _find_excess(backup.policy)
+    if problem:
+        raise failed_precondition(f"{field}: {problem}", field)
+
+
+def _find_volumes(view: View, spec: ServiceSpec) -> dict[str, tuple[str, bool]]:
+    """Map each volume's mount target to the volume's name and whether it is writable."""
+    service, named = view.named(Service, spec.name), named_targets(spec)
+    tasks = () if service is None else view.tasks_of_service(service.id)
+    retained = (pair for task in tasks if task.is_wanted for pair in task.volumes)
+    volumes = {target: (name, True) for target, name in retained if target not in named}
+    for storage in storage_of(spec):
+        if storage.kind is not StorageKind.BIND:
+            target = normalize_path(storage.mount.target)
+            volumes[target] = storage.name or target, storage.is_writable
+    return volumes
+
+
+def _find_volume_problem(view: View, spec: ServiceSpec, backup: BackupSpec) -> str:
+    volumes = _find_volumes(view, spec)
+    writable = [target for target, (_, is_writable) in volumes.items() if is_writable]
+    targets = list(map(normalize_path, backup.volumes)) or writable
+    advice = "mount a named volume there; bind mounts are not backed up"
+    if not targets:
+        return f"it has no writable volume for its data; {advice}"
+    for target in targets:
+        if target not in volumes:
+            return f"x-backup.volumes lists {target[:200]}, which is not a volume; {advice}"
+        if backup.dump and target not in writable:
+            return f"a dump cannot be restored into {target}, which is mounted read-only"
+    if backup.dump and len({volumes[target][0] for target in targets}) > 1:
+        return (
+            f"a dump replaces one volume, but there are several ({', '.join(targets[:5])}); "
+            "select one with x-backup.volumes"
+        )
+    return ""
+
+
+def _find_excess(policy: BackupPolicy) -> str:
+    if policy.keep and sum(msgspec.structs.astuple(policy.keep)) > DEPLOYER_RETAINED_BACKUPS:
+        return f"only admins can retain more than {DEPLOYER_RETAINED_BACKUPS} backups of a volume"
+    if not policy.schedule:
+        return ""
+    # Every hour in which a schedule runs has the same minutes, so the first hour is representative.
+    hour_ns = 3600 * SECOND_NS
+    times_ns = [hour_ns - SECOND_NS]
+    for _ in range(DEPLOYER_RUNS_PER_HOUR + 1):
+        times_ns.append(next_run_ns(policy.schedule, "UTC", times_ns[-1]) or times_ns[-1] + hour_ns)
+    if times_ns[-1] - times_ns[1] < hour_ns:
+        return f"only admins can schedule more than {DEPLOYER_RUNS_PER_HOUR} backups per hour"
+    return ""
+
+
+def list_warnings(view: View, stack: str, spec: ServiceSpec) -> Iterator[str]:
+    """Yield the warnings about the volumes of a service that has not opted out."""
+    backup, cluster_policy = spec.backup or BackupSpec(), get_settings(view).policy
+    policy = resolve_policy(backup.policy, cluster_policy)
+    if not policy.schedule:
+        if spec.backup is not None:
+            yield f"{spec.name}: no backups are scheduled; set x-backup.schedule"
+        return
+    writable = {target for target, (_, writes) in _find_volumes(view, spec).items() if writes}
+    if not (writable or backup.volumes):
+        return
+    if problem := find_cluster_problem(view, policy, stack):
+        yield f"{spec.name}: backups will fail: {problem}"
+        return
+    if backup.volumes and cluster_policy is None:
+        for target in sorted(writable - set(map(normalize_path, backup.volumes))):
+            yield f"{spec.name}: {target} is not backed up, because x-backup.volumes omits it"
+    if writable and not (backup.dump or backup.stop or spec.mode.is_job):
+        yield _describe_inconsistency(spec.name)
+    if cluster_policy is None and policy.destination != NODES_DESTINATION:
+        yield (
+            "the cluster itself is not backed up, and no backup can be read without its recovery "
+            "key; an admin should run 'skep backup policy set' and save the key"
+        )
+    yield from list_cluster_warnings(view, policy)
+
+
+def _list_bind_warnings(view: View, spec: ServiceSpec) -> Iterator[str]:
+    if spec.backup is None and get_settings(view).policy is None:
+        return
+    for storage in storage_of(spec):
+        if (
+            storage.kind is StorageKind.BIND
+            and storage.is_writable
+            and not storage.is_behind_volume
+        ):
+            yield f"{spec.name}: the bind mount {storage.name} is not backed up; use a named volume"

@@ -1,0 +1,159 @@
+"""The catalog of verified backups: expiry, removal and corruption.
+
+A backup's row is removed before its snapshot, so the catalog never offers deleted data. Until the
+snapshot is deleted too, it is listed in `BackupSeries.garbage`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.rows.backups import (
+    CLUSTER_SERIES,
+    Backup,
+    BackupGarbage,
+    BackupSeries,
+    RepositoryLocation,
+)
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.restores import Restore
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.retention import select_retained
+from skep.manager.operations.backups.core.settings import get_settings
+
+ABANDONED_LIMIT = 32
+REPLACEMENT_DELAY_NS = 300 * SECOND_NS
+REMOVALS_LIMIT = 200
+"""Maximum number of backups that expire in one transaction."""
+
+
+def get_series(view: View, series_id: str) -> BackupSeries:
+    """Return a series that is known to exist, because it has a run, a backup or garbage."""
+    series = view.get(BackupSeries, series_id)
+    assert series is not None, series_id
+    return series
+
+
+def list_backups(view: View, series_id: str) -> list[Backup]:
+    """Return the backups of a series, oldest first."""
+    backups = (backup for backup in view.all(Backup) if backup.series_id == series_id)
+    return sorted(backups, key=lambda backup: backup.taken_at_ns)
+
+
+def find_latest_good(view: View, series_id: str) -> Backup | None:
+    """Return the latest backup of a series that is not damaged."""
+    return next(
+        (row for row in reversed(list_backups(view, series_id)) if not row.is_damaged), None
+    )
+
+
+def list_in_use(view: View) -> set[str]:
+    """Return the IDs of the backups that are being restored or verified."""
+    active = (restore for restore in view.all(Restore) if not restore.is_finished)
+    return {part.backup_id for restore in active for part in restore.parts}
+
+
+def expire(tx: Transaction, series_id: str) -> None:
+    """Remove the backups that the retention of the series' latest run no longer selects."""
+    policy = get_series(tx, series_id).applied_policy
+    if policy is None or policy.keep is None or get_settings(tx).is_paused:
+        return
+    backups = list_backups(tx, series_id)
+    good = [backup for backup in backups if not backup.is_damaged]
+    if not good:
+        return
+    retained = select_retained(good, policy.keep, policy.timezone) | list_in_use(tx)
+    # Most files of a damaged backup may be readable, so it expires when a good one would.
+    retained |= select_retained(backups, policy.keep, policy.timezone)
+    # A recovered cluster knows only the backups in the catalog that was saved with its database.
+    if get_settings(tx).policy and (cluster := find_latest_good(tx, CLUSTER_SERIES)):
+        saved = [row.id for row in good if row.created_at_ns < cluster.taken_at_ns]
+        retained.update(saved[-1:] if series_id != CLUSTER_SERIES else ())
+    expired = [row for row in backups if row.id not in retained and not row.is_pinned]
+    for backup in expired[:REMOVALS_LIMIT]:
+        remove(tx, backup)
+
+
+def remove(tx: Transaction, backup: Backup) -> None:
+    """Remove a backup from the catalog, and schedule the deletion of its data."""
+    tx.remove(Backup, backup.id)
+    snapshot_ids = (backup.snapshot_id, *backup.image_snapshot_ids)
+    add_garbage(tx, backup.series_id, backup.repository, snapshot_ids)
+
+
+def drop_stale(
+    tx: Transaction, series_id: str, location: RepositoryLocation, snapshot_ids: Collection[str]
+) -> None:
+    """In a restored cluster, drop the backups that expired after the catalog was saved.
+
+    `snapshot_ids` lists the repository. A missing snapshot still counts as damage if retention
+    cannot explain it, or once this cluster has made a backup in the repository.
+    """
+    restored_at_ns = get_settings(tx).restored_at_ns
+    if not snapshot_ids:
+        return
+    backups = [row for row in list_backups(tx, series_id) if row.repository == location]
+    if all(row.created_at_ns < restored_at_ns for row in backups):
+        in_use = list_in_use(tx)
+        for row in backups:
+            if not (row.snapshot_id in snapshot_ids or row.is_pinned or row.id in in_use):
+                tx.remove(Backup, row.id)
+
+
+def add_garbage(
+    tx: Transaction, series_id: str, location: RepositoryLocation, snapshot_ids: Iterable[str] = ()
+) -> None:
+    """Schedule a cleanup of a repository, which also deletes the data of failed runs."""
+    series = get_series(tx, series_id)
+    pending = {entry.repository: entry.snapshot_ids for entry in series.garbage}
+    pending[location] = tuple(dict.fromkeys((*pending.get(location, ()), *snapshot_ids)))
+    garbage = (BackupGarbage(repository=key, snapshot_ids=ids) for key, ids in pending.items())
+    tx.update(replace(series, garbage=tuple(garbage)))
+
+
+def pin_latest(tx: Transaction, series_id: str) -> None:
+    """Exempt the latest good backup from retention, because the volume no longer has its data."""
+    if (backup := find_latest_good(tx, series_id)) is not None and not backup.is_pinned:
+        tx.update(replace(backup, is_pinned=True))
+
+
+def mark_damaged(tx: Transaction, backup_id: str) -> None:
+    """Record that a backup has missing or corrupt data, and stop writing to its repository."""
+    backup = tx.get(Backup, backup_id)
+    if backup is not None and not backup.is_damaged:
+        tx.update(replace(backup, is_damaged=True))
+        abandon_repository(tx, backup.series_id, backup.repository)
+
+
+def mark_intact(tx: Transaction, backup_id: str) -> None:
+    """Record that a damaged backup is readable again, for example after a server was repaired."""
+    if (backup := tx.get(Backup, backup_id)) is not None:
+        tx.update(replace(backup, is_damaged=False))
+
+
+def abandon_repository(tx: Transaction, series_id: str, location: RepositoryLocation) -> None:
+    """Report a corrupt repository. Later backups use a new one, since they would share its data."""
+    series = get_series(tx, series_id)
+    abandoned = tuple(dict.fromkeys((*series.abandoned, location)))
+    repository = None if series.repository == location else series.repository
+    series = replace(series, repository=repository, abandoned=abandoned[-ABANDONED_LIMIT:])
+    tx.update(
+        replace(schedule_replacement(series, tx.now_ns), damaged_at_ns=tx.now_ns, checked_at_ns=0)
+    )
+
+
+def schedule_replacement(series: BackupSeries, now_ns: int) -> BackupSeries:
+    """Make a run of a scheduled series due soon, because backups have been lost."""
+    if series.due_at_ns or not series.next_at_ns:
+        return series
+    return replace(series, due_at_ns=now_ns + REPLACEMENT_DELAY_NS)
+
+
+def record_restore(tx: Transaction, backup: Backup, volume: Volume, node_id: NodeId | None) -> None:
+    """Continue a series with the copy into which one of its backups was restored."""
+    series = tx.get(BackupSeries, backup.series_id)
+    if series is not None and series.volume == volume.name:
+        node_id = node_id if series.node_name else None
+        tx.update(replace(series, volume_id=volume.id, node_id=node_id, is_lost=False))

@@ -1,0 +1,216 @@
+"""Validates, stores and looks up backup destinations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+
+from skep.domain.base import replace
+from skep.domain.checks.destinations import check_credentials, check_endpoint, is_sftp
+from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.messages.destinations import BackupDestinationView, SetBackupDestinationRequest
+from skep.domain.rows.backups import (
+    SETTINGS_ID,
+    Backup,
+    BackupDestination,
+    BackupEndpoint,
+    BackupSeries,
+    BackupSettings,
+)
+from skep.domain.rows.objects import Service
+from skep.domain.rows.users import STACKS_PATTERN
+from skep.domain.spec.backups import NODES_DESTINATION
+from skep.errors import CallError, Code, invalid_field
+from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+
+DESTINATIONS_LIMIT = 64
+PATTERNS_LIMIT = 64
+MIN_LIMIT_BYTES = 1 << 20
+NODES_WARNING = (
+    "backups on other nodes do not survive the loss of the cluster; add S3 or SFTP storage with "
+    "'skep backup destination add'"
+)
+
+
+def get_destination(view: View, name: str, stack: str | None = None) -> BackupDestination:
+    """Return a destination. If `stack` is given, that stack must be allowed to write to it.
+
+    A `stack` of "" stands for services outside any stack.
+
+    Raises:
+        CallError: The destination does not exist or is restricted to other stacks.
+    """
+    row = view.get(BackupDestination, name)
+    if row is None and name == NODES_DESTINATION:
+        return BackupDestination(id=name)
+    if row is None:
+        message = f"backup destination {name!r} not found; see 'skep backup destination ls'"
+        raise CallError(Code.NOT_FOUND, message)
+    if stack is not None and not any(fnmatchcase(stack, allowed) for allowed in row.stacks or "*"):
+        raise failed_precondition(
+            f"backup destination {name} is restricted to the stacks {', '.join(row.stacks)}; an "
+            f"admin can change this with 'skep backup destination update {name} --stack PATTERN'"
+        )
+    return row
+
+
+def list_destinations(view: View) -> list[BackupDestination]:
+    """Return all destinations, including the built-in destination, sorted by name."""
+    names = {NODES_DESTINATION, *(row.id for row in view.all(BackupDestination))}
+    return [get_destination(view, name) for name in sorted(names)]
+
+
+def to_view(row: BackupDestination, *, is_admin: bool = True) -> BackupDestinationView:
+    """Return a destination without its credentials."""
+    view = BackupDestinationView(
+        name=row.id,
+        stacks=row.stacks,
+        limit_bytes=row.limit_bytes,
+        stack_limit_bytes=row.stack_limit_bytes,
+    )
+    if row.endpoint is None:
+        return replace(view, warnings=(NODES_WARNING,))
+    return replace(view, url=row.endpoint.url, warnings=row.warnings) if is_admin else view
+
+
+def build_destination(view: View, request: SetBackupDestinationRequest) -> BackupDestination:
+    """Return the row that a request would store.
+
+    Raises:
+        Rejected: The request is invalid.
+        CallError: It updates a missing destination, or conflicts with an existing one.
+    """
+    row = get_destination(view, request.name) if request.update else _create(view, request)
+    if len(request.stacks) > PATTERNS_LIMIT or not all(
+        STACKS_PATTERN.fullmatch(pattern) for pattern in request.stacks
+    ):
+        raise invalid_field("stacks", f"must be up to {PATTERNS_LIMIT} patterns such as 'shop-*'")
+    row = replace(row, stacks=() if "*" in request.stacks else request.stacks or row.stacks)
+    if row.endpoint is None:
+        return _apply_limits(row, request)
+    if request.limit_bytes is not None or request.stack_limit_bytes is not None:
+        raise invalid_field("limit_bytes", "applies only to 'nodes'; set a quota on the server")
+    endpoint = _merge_endpoint(row.endpoint, request.endpoint or row.endpoint)
+    check_endpoint(endpoint)
+    return _apply_credentials(replace(row, endpoint=endpoint), endpoint.url, request)
+
+
+def _create(view: View, request: SetBackupDestinationRequest) -> BackupDestination:
+    if not re.fullmatch("[a-z0-9][a-z0-9_-]{0,62}", request.name):
+        raise invalid_field("name", "must be up to 63 lowercase letters, digits, '_' and '-'")
+    if request.endpoint is None:
+        raise invalid_field("endpoint", "is required")
+    check_endpoint(request.endpoint)
+    existing = list_destinations(view)
+    if any(row.id == request.name for row in existing):
+        raise already_exists(
+            f"backup destination {request.name} already exists; change it with "
+            "'skep backup destination update'"
+        )
+    for row in existing:
+        if row.endpoint is not None:
+            outer, inner = sorted((f"{row.endpoint.url}/", f"{request.endpoint.url}/"))
+            if inner.startswith(outer):
+                raise already_exists(
+                    f"the URL overlaps with destination {row.id}; use another path"
+                )
+    if len(existing) >= DESTINATIONS_LIMIT:
+        raise failed_precondition(f"a cluster can have at most {DESTINATIONS_LIMIT} destinations")
+    return BackupDestination(id=request.name, endpoint=request.endpoint)
+
+
+def _merge_endpoint(old: BackupEndpoint, new: BackupEndpoint) -> BackupEndpoint:
+    if new.url not in ("", old.url):
+        raise invalid_field("url", "cannot be changed; add another destination")
+    return replace(
+        old,
+        region=new.region or old.region,
+        ca_certificate=new.ca_certificate or old.ca_certificate,
+        host_key=new.host_key or old.host_key,
+    )
+
+
+def _apply_limits(
+    row: BackupDestination, request: SetBackupDestinationRequest
+) -> BackupDestination:
+    credentials = request.manager_credentials or request.worker_credentials
+    if request.endpoint or credentials or request.shared_credentials:
+        raise invalid_field("name", "the built-in destination has no server or credentials")
+    limit, share = request.limit_bytes, request.stack_limit_bytes
+    for field, value in (("limit_bytes", limit), ("stack_limit_bytes", share)):
+        if value and value < MIN_LIMIT_BYTES:
+            raise invalid_field(field, "must be at least 1 MiB, or 0 for the default")
+    return replace(
+        row,
+        limit_bytes=row.limit_bytes if limit is None else limit,
+        stack_limit_bytes=row.stack_limit_bytes if share is None else share,
+    )
+
+
+def _apply_credentials(
+    row: BackupDestination, url: str, request: SetBackupDestinationRequest
+) -> BackupDestination:
+    manager = request.manager_credentials or row.manager_credentials
+    worker = request.worker_credentials or row.worker_credentials
+    if is_sftp(url):
+        manager = replace(manager, user=manager.user or row.manager_credentials.user)
+        worker = replace(worker, user=worker.user or manager.user)
+    check_credentials(url, manager, "manager_credentials")
+    is_replaced = request.manager_credentials or request.worker_credentials
+    if request.shared_credentials:
+        if request.worker_credentials is not None:
+            raise invalid_field("worker_credentials", "cannot be combined with shared credentials")
+        worker = manager
+    elif is_replaced and worker.secret in ("", manager.secret, row.manager_credentials.secret):
+        raise invalid_field(
+            "worker_credentials",
+            "workers need separate credentials (--worker-credentials); to give them full "
+            "access, including deletion, use --shared-credentials",
+        )
+    check_credentials(url, worker, "worker_credentials")
+    if is_sftp(url) and worker.user != manager.user:
+        # restic makes its files readable only by their owner.
+        raise invalid_field("worker_credentials", "must be for the same SFTP user")
+    return replace(row, manager_credentials=manager, worker_credentials=worker)
+
+
+def remove_backup_destination(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
+    """Remove a destination. Raises CallError if it is missing, built in or in use."""
+    name = get_destination(tx, request.ref).id
+    if reason := next(_find_uses(tx, name), ""):
+        raise failed_precondition(f"cannot remove backup destination {name}: {reason}")
+    tx.remove(BackupDestination, name)
+    # A new destination with the same name must not inherit these repositories.
+    for series in tuple(tx.all(BackupSeries)):
+        current = series.repository
+        detached = replace(
+            series,
+            repository=None if current and current.destination == name else current,
+            garbage=tuple(row for row in series.garbage if row.repository.destination != name),
+        )
+        if detached != series:
+            tx.update(replace(detached, cleanup_error=""))
+    return RemoveResponse(id=name, name=name)
+
+
+def _find_uses(view: View, name: str) -> Iterator[str]:
+    if name == NODES_DESTINATION:
+        yield "it is built in"
+    settings = view.get(BackupSettings, SETTINGS_ID)
+    if settings and settings.policy and settings.policy.destination == name:
+        yield "the cluster's backup policy uses it; change the policy first"
+    for service in view.all(Service):
+        if service.spec.backup and service.spec.backup.policy.destination == name:
+            yield f"service {service.name} uses it; change its x-backup first"
+    if any(backup.repository.destination == name for backup in view.all(Backup)):
+        yield "it holds backups; remove them with 'skep backup rm' first"
+    for series in view.all(BackupSeries):
+        if series.run and series.repository and series.repository.destination == name:
+            yield f"a backup of {series.title} is running; try again later"
+        # A server that no longer exists must not block the removal.
+        has_garbage = any(row.repository.destination == name for row in series.garbage)
+        if has_garbage and not series.cleanup_error:
+            yield f"backups of {series.title} are still being deleted; try again later"

@@ -1,0 +1,56 @@
+"""The health of each backup series, for the API, notifications and metrics."""
+
+from __future__ import annotations
+
+from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.operations.backups.core.stores import why_unavailable
+
+
+def list_health(view: View, now_ns: int) -> list[BackupHealth]:
+    """Return the health of every series, sorted by volume. It contains no task output."""
+    backups: dict[str, list[Backup]] = {}
+    # Copy the rows, because metrics are collected in another thread.
+    for backup in tuple(view.all(Backup)):
+        backups.setdefault(backup.series_id, []).append(backup)
+    is_paused = get_settings(view).is_paused
+    rows = sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot, row.id))
+    return [_assess(view, row, backups.get(row.id, []), now_ns, is_paused) for row in rows]
+
+
+def _assess(
+    view: View, series: BackupSeries, backups: list[Backup], now_ns: int, is_paused: bool
+) -> BackupHealth:
+    good = {
+        row.taken_at_ns: why_unavailable(view, row.repository)
+        for row in backups
+        if not row.is_damaged
+    }
+    good_at_ns = max(good, default=0)
+    unavailable = good.get(good_at_ns, "")
+    failure = (series.error or series.cleanup_error) if series.policy is not None else ""
+    is_overdue = not is_paused and 0 < series.overdue_at_ns <= now_ns
+    is_damaged = series.damaged_at_ns > good_at_ns
+    is_damaged &= series.policy is not None or any(row.is_damaged for row in backups)
+    problems = (
+        "the repository has missing or corrupt data" if is_damaged else "",
+        failure,
+        unavailable and f"the latest backup is {unavailable}",
+        "the scheduled backup is overdue" if is_overdue else "",
+    )
+    return BackupHealth(
+        series_id=series.id,
+        volume=series.volume,
+        stack=series.stack,
+        service=series.service,
+        slot=series.slot,
+        node_id=series.node_id,
+        is_scheduled=bool(series.next_at_ns),
+        last_good_at_ns=max((at_ns for at_ns, why in good.items() if not why), default=None),
+        is_unavailable=bool(unavailable),
+        is_failed=bool(failure),
+        is_overdue=is_overdue,
+        is_damaged=is_damaged,
+        reason="; ".join(dict.fromkeys(filter(None, problems))),
+    )

@@ -1,0 +1,163 @@
+"""Selects the node, task and commands with which a copy of a volume is saved.
+
+Commands come from the revision that a task runs, never from the service's current spec. Otherwise,
+a deployer could run commands in an outdated task that still has admin-granted privileges.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from skep.domain.base import NodeId, lookup, replace
+from skep.domain.messages.backups import BackupAction, BackupJob, why_cannot_back_up
+from skep.domain.messages.execution import ExecSpec
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.storage import BACKUP_LABEL
+from skep.domain.volumes import can_use
+from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.coverage import VolumeCopy, find_tasks
+from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.orchestration.services.revisions import latest_revision, stack_name
+from skep.manager.orchestration.volumes.restores import incomplete_reason
+
+
+class NotReady(BackupFailed):
+    """The backup cannot proceed now, for a reason that is usually temporary."""
+
+
+class RunningTask(NamedTuple):
+    """A running task that mounts a copy, and the revision that defines its commands."""
+
+    task: Task
+    node_id: NodeId
+    revision: Revision
+
+    def get_hook(self, name: str) -> ExecSpec | None:
+        """Return the `before` or `after` command, if there is one."""
+        command = lookup(self.revision.spec.labels, BACKUP_LABEL + name)
+        if not command:
+            return None
+        return ExecSpec(argv=("/bin/sh", "-c", command), is_confined=self.revision.is_confined)
+
+
+def find_running(view: View, copy: VolumeCopy) -> dict[str, RunningTask]:
+    """Return the oldest running task on a copy for each service of the controlling stack."""
+    stack, running = stack_name(view, copy.service), dict[str, RunningTask]()
+    tasks = (task for task, _ in find_tasks(view, copy) if task.status.is_up and task.is_wanted)
+    for task in sorted(tasks, key=lambda task: (task.created_at_ns, task.id)):
+        service = view.get(Service, task.service_id)
+        revision = latest_revision(view, task.service_id, task.revision)
+        if service is None or service.one_off is not None or stack_name(view, service) != stack:
+            continue
+        if revision is not None and task.node_id is not None:
+            running.setdefault(service.name, RunningTask(task, task.node_id, revision))
+    return running
+
+
+def plan_job(
+    view: View, copy: VolumeCopy, run_id: str, is_connected: Callable[[NodeId], bool]
+) -> tuple[NodeId, BackupJob]:
+    """Return the node that saves a copy, and its job without a repository.
+
+    Raises:
+        BackupFailed: The copy cannot be saved. `NotReady` means that it may be soon.
+    """
+    volume, service = copy.volume, copy.service
+    if copy.is_lost:
+        raise BackupFailed(f"the volume was lost; see 'skep service recover {service.name}'")
+    revision = latest_revision(view, service.id, service.task_revision)
+    engines = (place.engine for place in volume.locations if place.node_id == copy.node_id)
+    job = BackupJob(
+        action=BackupAction.SAVE_FILES,
+        operation_id=run_id,
+        volume=volume.name,
+        driver=volume.driver,
+        driver_options=volume.driver_options,
+        engine=next(filter(None, engines), service.spec.task.engine),
+        is_confined=revision is None or revision.is_confined,
+    )
+    running = find_running(view, copy).get(service.name)
+    node = _choose_node(view, copy, running)
+    if node.state is NodeState.DOWN:
+        raise BackupFailed(f"node {node.name} is down")
+    if not is_connected(node.id):
+        raise NotReady(f"node {node.name} is not connected")
+    if reason := incomplete_reason(volume, node.id) or why_cannot_back_up(node, needs_restic=False):
+        raise BackupFailed(reason)
+    if copy.spec.stop and job.is_confined:
+        _check_own_tasks(view, copy)
+    return node.id, _as_dump(job, copy, running) if copy.spec.dump else job
+
+
+def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> Node:
+    node_id = copy.node_id or (running.node_id if running else None)
+    if (node := view.get(Node, node_id or "")) is not None:
+        return node
+    for node in view.all(Node):
+        is_usable = can_use(node.description.attributes, copy.volume.driver)
+        if is_usable and node.is_responsive and not why_cannot_back_up(node):
+            return node
+    raise NotReady("no ready node has restic and can mount the volume")
+
+
+def _as_dump(job: BackupJob, copy: VolumeCopy, running: RunningTask | None) -> BackupJob:
+    spec = None if running is None else running.revision.spec.backup
+    if running is None or spec is None or not spec.dump:
+        raise NotReady(f"{copy.service.name} has no running task for the dump command")
+    return replace(
+        job,
+        action=BackupAction.SAVE_DUMP,
+        task_id=running.task.id,
+        command=spec.dump,
+        is_confined=running.revision.is_confined,
+    )
+
+
+def check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
+    """Raise NotReady if the task for a dump has just woken, and its server may not be up yet.
+
+    A task without a check is running as soon as its process starts. It gets the wake timeout to
+    listen on a port.
+    """
+    service, policy = copy.service, copy.service.spec.autoscale
+    if policy is None or not service.spec.can_sleep:
+        return
+    task = find_running(view, copy)[service.name].task
+    is_up = (
+        bool(service.spec.task.run.startup_checks)
+        or task.status.has_image_check
+        or (service.sleep is not None and task.id in service.sleep.listening_tasks)
+        or now_ns >= (task.healthy_at_ns or 0) + policy.wake_timeout_ns
+    )
+    if service.is_sleeping or not is_up or task.healthy_at_ns is None:
+        raise NotReady(f"{service.name} has not woken up for the dump command")
+
+
+def _check_own_tasks(view: View, copy: VolumeCopy) -> None:
+    if tasks := list_foreign_tasks(view, copy):
+        raise BackupFailed(
+            f"'stop: true' would stop {tasks[0].name} in another stack; use a dump instead"
+        )
+
+
+def list_foreign_tasks(view: View, copy: VolumeCopy) -> list[Task]:
+    """Return the unfinished tasks on a copy, except in the controlling stack and its previews."""
+    stack = stack_name(view, copy.service)
+    previews = (row.name for row in view.all(Stack) if row.preview and row.preview.stack == stack)
+    own = {stack, *previews}
+    return [
+        task
+        for task, _ in find_tasks(view, copy)
+        if not task.is_terminal and stack_name(view, view.get(Service, task.service_id)) not in own
+    ]
+
+
+def has_writer(view: View, copy: VolumeCopy, since_ns: int) -> bool:
+    """Return whether a task can write to a copy now, or has been created on it since `since_ns`."""
+    return any(
+        can_write and (not task.is_terminal or task.created_at_ns >= since_ns)
+        for task, can_write in find_tasks(view, copy)
+    )

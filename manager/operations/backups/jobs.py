@@ -1,0 +1,132 @@
+"""Runs a `BackupJob` on a node, over the streams that exec uses.
+
+The node sends an empty output as a heartbeat. If the job succeeds, the last output has the encoded
+`BackupResult`. If restic fails, an output with the name of the failure precedes the problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import TYPE_CHECKING
+
+from skep.api import codec
+from skep.domain.base import NodeId, TaskId
+from skep.domain.messages.backups import (
+    JOB_HEARTBEAT_S,
+    BackupAction,
+    BackupJob,
+    BackupResult,
+    why_cannot_back_up,
+)
+from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.rows.nodes import Node
+from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.operations.backups.store_jobs import authorize_job
+from skep.restic.errors import Failure
+from skep.runtime.env import Env
+
+if TYPE_CHECKING:
+    from skep.manager.cluster.nodeproxy.exec import ExecProxy
+
+SILENCE_LIMIT_S = 12 * JOB_HEARTBEAT_S
+# Nodes enforce shorter limits, but are not trusted to.
+JOB_LIMIT_S = 50 * 3600.0
+MESSAGE_LIMIT = 2000
+_COUNT_LIMIT = 1 << 62
+
+
+async def run_job(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResult:
+    """Run a job on a node and return its result. Canceling the call stops the job.
+
+    The node first stops any other job for the same volume.
+
+    Raises:
+        CallError: UNAVAILABLE if the job did not start, UNKNOWN if it was interrupted, and
+            FAILED_PRECONDITION if it failed. Only the lines after the first can contain task
+            output. If restic failed, the detail "failure" is the value of a `Failure`.
+    """
+    async with authorize_job(execs, node_id, job) as authorized:
+        return await _run(execs, node_id, authorized)
+
+
+async def _run(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResult:
+    sessions, node = execs.leader.dispatcher, execs.store.tables.get(Node, node_id)
+    if sessions is None:
+        raise CallError(Code.UNAVAILABLE, "this manager is not the leader")
+    if node is None:
+        raise failed_precondition(f"node {node_id} has been removed")
+    if reason := why_cannot_back_up(node, needs_restic=False):
+        raise failed_precondition(reason)
+    request = ExecStreamRequest(
+        stream_id=execs.env.ids.new_id(),
+        task_id=job.task_id or TaskId(""),
+        spec=ExecSpec(argv=()),
+        is_confined=job.is_confined and job.task_id is not None,
+        backup=job,
+    )
+    stream = _JobStream(execs.env)
+    try:
+        await execs.run_on_node(stream, node_id, request, sessions)
+        return _parse_result(job, stream.data)
+    except Rejected:
+        raise failed_precondition(f"node {node.name} sent an invalid result") from None
+    except (CallError, StreamBroken) as error:
+        raise _translate_error(error, stream, node) from None
+
+
+class _JobStream:
+    """Takes the place of an exec client. It retains only the latest data from the node."""
+
+    peer = ""
+    certificate = b""
+
+    def __init__(self, env: Env) -> None:
+        self._env = env
+        self._received = asyncio.Event()
+        self.has_started = False
+        self.data = b""
+
+    async def send(self, frame: bytes) -> None:
+        self.has_started = True
+        self.data = codec.decode(ExecOutput, frame).data[:MESSAGE_LIMIT] or self.data
+        self._received.set()
+
+    async def receive(self) -> bytes | None:
+        deadline = self._env.now() + JOB_LIMIT_S
+        while self._env.now() < deadline:
+            self._received.clear()
+            try:
+                await self._env.clock.within(SILENCE_LIMIT_S, self._received.wait())
+            except TimeoutError:
+                raise StreamBroken("the node stopped responding") from None
+        raise failed_precondition(f"timed out after {JOB_LIMIT_S / 3600:g} hours")
+
+    async def close(self) -> None:
+        """Do nothing, because there is no connection."""
+
+
+def _parse_result(job: BackupJob, data: bytes) -> BackupResult:
+    result = codec.decode(BackupResult, data)
+    is_save = job.action in (BackupAction.SAVE_FILES, BackupAction.SAVE_DUMP)
+    if not (
+        re.fullmatch("[0-9a-f]{64}" if is_save else "", result.snapshot_id)
+        and 0 <= result.size_bytes < _COUNT_LIMIT
+        and 0 <= result.file_count < _COUNT_LIMIT
+        and result.kept_path.isprintable()
+    ):
+        raise Rejected("invalid result")
+    return result
+
+
+def _translate_error(error: Exception, stream: _JobStream, node: Node) -> CallError:
+    text = str(error)[:MESSAGE_LIMIT].replace("the task's node", f"node {node.name}")
+    message = "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
+    if isinstance(error, CallError) and not stream.has_started:
+        return CallError(Code.UNAVAILABLE, message)
+    if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
+        failure = stream.data.decode(errors="replace")
+        details = {"failure": failure} if failure in {kind.value for kind in Failure} else {}
+        return CallError(Code.FAILED_PRECONDITION, message, details)
+    return CallError(Code.UNKNOWN, f"lost connection to node {node.name}")

@@ -1,0 +1,255 @@
+"""Decides which volumes move together, and whether a node can take them and their services."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from skep.domain.base import NodeId, Pairs, TaskId, replace
+from skep.domain.messages.peers import peer_port
+from skep.domain.rows.moves import VolumeMove
+from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
+from skep.domain.spec.service import DOCKER, PROCESS
+from skep.domain.storage import StorageKind, is_named_after_node, storage_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
+from skep.manager.orchestration.scheduler.core.filters import (
+    NodeLoad,
+    TaskRequirements,
+    first_failed_filter,
+    loads_by_node,
+)
+from skep.manager.orchestration.scheduler.core.place import count_loads
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.volumes.restores import unusable_reason
+from skep.manager.workloads.resources.core.find import find
+
+
+def locations_on(volume: Volume, node_id: NodeId) -> list[VolumeLocation]:
+    """Return the slots that use a volume's copy on one node."""
+    return [location for location in volume.locations if location.node_id == node_id]
+
+
+def relocate(volume: Volume, source_id: NodeId, target_id: NodeId) -> Volume:
+    """Return a volume with the slots of one node assigned to another."""
+    return replace(
+        volume,
+        locations=tuple(
+            replace(location, node_id=target_id) if location.node_id == source_id else location
+            for location in volume.locations
+        ),
+        old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != target_id),
+    )
+
+
+def list_volumes(view: View, move: VolumeMove) -> list[Volume]:
+    """Return the rows of a move's volumes."""
+    return [volume for name in move.names if (volume := view.named(Volume, name))]
+
+
+def find_group(view: View, volume: Volume, node_id: NodeId) -> Pairs:
+    """Return the name and engine of a volume and of all volumes that share a slot with it.
+
+    This includes volumes that the slots used earlier, because a rollback may need them.
+    """
+    by_slot: dict[tuple[str, int], list[Volume]] = {}
+    for row in view.all(Volume):
+        locations = locations_on(row, node_id)
+        for location in locations if locations and not why_unmovable(view, row, node_id) else ():
+            by_slot.setdefault((location.service_name, location.slot), []).append(row)
+    group, pending = {}, [volume]
+    for row in pending:
+        if row.name not in group:
+            group[row.name] = min(_find_engines(view, row, node_id))
+            for location in locations_on(row, node_id):
+                pending += by_slot.pop((location.service_name, location.slot), ())
+    return tuple(sorted(group.items()))
+
+
+def _find_engines(view: View, volume: Volume, node_id: NodeId) -> set[str]:
+    engines = set()
+    for location in locations_on(volume, node_id):
+        service = view.named(Service, location.service_name)
+        engines.add(location.engine or (service.spec.task.engine if service else ""))
+    has_docker = DOCKER in find(view, Node, node_id).description.engines
+    return engines - {""} or {DOCKER if has_docker else PROCESS}
+
+
+def why_unmovable(view: View, volume: Volume, node_id: NodeId) -> str:
+    """Return why a volume's copy on a node cannot move to any node, or "" if it can."""
+    name = volume.name
+    if volume.is_bind:
+        return f"{name} is a bind mount, and only volumes can be moved; use a named volume instead"
+    external = f"volume {name} has a driver or driver options, so it is not a local directory"
+    if volume.driver or volume.driver_options:
+        return external
+    if not (locations := locations_on(volume, node_id)):
+        return f"volume {name} has no data on that node"
+    if len(_find_engines(view, volume, node_id)) > 1:
+        return f"containers and processes have separate data in volume {name}"
+    for service_name in sorted({location.service_name for location in locations}):
+        service = view.named(Service, service_name)
+        for storage in () if service is None else storage_of(service.spec):
+            if service is None or not storage.may_be(name):
+                continue
+            if storage.mount.driver_options:
+                return external
+            if not service.spec.mode.is_counted or is_named_after_node(service.spec, storage):
+                return f"{service.name} uses a separate volume {storage.name} on each node"
+            if storage.mount.is_movable:
+                return f"volume {name} is x-movable, so {service.name} does not follow its data"
+    return ""
+
+
+def find_node_problem(view: View, move: VolumeMove) -> str:
+    """Return why the source or the target cannot take part in a move, or "" if both can."""
+    for role, node_id in (("source", move.source_id), ("target", move.target_id)):
+        node = view.get(Node, node_id)
+        if node is None:
+            return f"the {role} node was removed"
+        if node.state is NodeState.DOWN:
+            return f"node {node.name} is down"
+        if role == "target" and not node.runs_tasks:
+            return f"node {node.name} does not run tasks"
+        if role == "target" and node.availability is not Availability.ACTIVE:
+            return f"the availability of node {node.name} is {node.availability.value}"
+        if node.availability is Availability.PAUSE:
+            return f"node {node.name} is paused, so tasks could not restart there after a failure"
+        if peer_port(node.description) is None:
+            return f"node {node.name} does not support volume moves; upgrade it"
+    return ""
+
+
+def find_problem(view: View, move: VolumeMove) -> str:
+    """Return why a move cannot succeed in the current state of the cluster, or "" if it can."""
+    if problem := find_node_problem(view, move):
+        return problem
+    volumes, target = list_volumes(view, move), find(view, Node, move.target_id)
+    for volume in volumes:
+        problem = why_unmovable(view, volume, move.source_id) or unusable_reason(volume)
+        if problem := problem or _find_data_conflict(view, move, volume, target):
+            return problem
+    if not volumes or find_group(view, volumes[0], move.source_id) != move.volumes:
+        return "the volumes of its services have changed; try again"
+    return _find_placement_problem(view, move, target)
+
+
+def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: Node) -> str:
+    engine, name = dict(move.volumes)[volume.name], volume.name
+    if engine not in target.description.engines:
+        return f"node {target.name} does not have the {engine} engine"
+    if any(node.id == move.source_id for node in nodes_sharing_engine(view, target.id, engine)):
+        return f"node {target.name} shares its Docker engine, and thus its volumes, with the source"
+    if locations := locations_on(volume, target.id):
+        user = f"{locations[0].service_name}.{locations[0].slot}"
+        return f"{user} has separate data in volume {name} on node {target.name}"
+    if any(removed.name == name for removed in target.removed_volumes):
+        return f"node {target.name} is still deleting an earlier copy of {name}; try again"
+    copy = volume.old_copy_on(target.id)
+    if copy is not None and not (copy.is_partial or move.overwrite):
+        return (
+            f"node {target.name} has an old copy of {name}; replace it with --overwrite, or delete "
+            f"it: skep volume rm {name} --old-copy {target.name}"
+        )
+    return ""
+
+
+def _list_requirements(view: View, move: VolumeMove) -> Iterator[TaskRequirements]:
+    """Yield the requirements of the next task of each slot that moves, including stopped slots."""
+    reader = RequirementsReader(view)
+    locations = (at for row in list_volumes(view, move) for at in locations_on(row, move.source_id))
+    for name, slot in sorted({(at.service_name, at.slot) for at in locations}):
+        if (service := view.named(Service, name)) is None or service.is_removing:
+            continue
+        slots = {task.slot for task in view.tasks_of_service(service.id) if task.is_wanted}
+        if slot not in (slots or range(max(service.spec.replicas, 1) + 1)):
+            continue
+        revision = service.task_revision
+        task = Task(
+            id=TaskId(""), service_id=service.id, service_name=name, revision=revision, slot=slot
+        )
+        requirements = reader.read(task)
+        if requirements and any(use.name in move.names for use in requirements.volumes):
+            yield requirements
+
+
+def is_in_use(view: View, move: VolumeMove) -> bool:
+    """Return whether any service needs the volumes of a move."""
+    return any(_list_requirements(view, move))
+
+
+def _find_placement_problem(view: View, move: VolumeMove, target: Node) -> str:
+    """Return why the scheduler would not place the moved slots on the target, or ""."""
+    loads = loads_by_node({node.id: node for node in view.all(Node)})
+    load = _count_load(view, move, target)
+    volumes = [
+        replace(
+            relocate(row, move.source_id, target.id) if row.name in move.names else row, lock=None
+        )
+        for row in view.all(Volume)
+    ]
+    places = VolumeLocations(volumes, loads)
+    for requirements in map(places.restrict, _list_requirements(view, move)):
+        reason = ""
+        if requirements.nodes is not None and target.id not in requirements.nodes:
+            reason = _describe_pins(view, move, requirements)
+        elif (failed := first_failed_filter(load, requirements)) is not None:
+            reason = failed.explain(1).replace("1 node", "that node")
+        elif _has_other_member(volumes, requirements, target.id):
+            reason = "another member has its data there"
+        if reason:
+            return f"{requirements.task.name} cannot run on node {target.name}: {reason}"
+        load.add(requirements)
+    return ""
+
+
+def _count_load(view: View, move: VolumeMove, target: Node) -> NodeLoad:
+    """Return the target's load. For a new move, this includes the moves that are ahead of it."""
+    # A node's state is unknown for a moment after a leader change.
+    loads = loads_by_node({target.id: replace(target, state=NodeState.READY)})
+    tasks = (task for task in view.tasks_of_node(target.id) if task.trial_node_id is None)
+    count_loads(loads, tasks, RequirementsReader(view).without_storage, 0)
+    for other in view.all(VolumeMove) if view.get(VolumeMove, move.id) is None else ():
+        if other.target_id == target.id and not other.is_finished:
+            for requirements in _list_requirements(view, other):
+                loads[target.id].add(requirements)
+    return loads[target.id]
+
+
+def _describe_pins(view: View, move: VolumeMove, requirements: TaskRequirements) -> str:
+    for use in requirements.volumes:
+        row = view.named(Volume, use.name)
+        if row is None or use.is_movable or use.kind is StorageKind.SHARED:
+            continue
+        is_local = any(not location.is_network for location in locations_on(row, move.source_id))
+        if is_local and (reason := why_unmovable(view, row, move.source_id)):
+            return reason
+    return "; ".join(requirements.pins)
+
+
+def _has_other_member(
+    volumes: Sequence[Volume], requirements: TaskRequirements, node_id: NodeId
+) -> bool:
+    task = requirements.task
+    return any(
+        location.service_name == task.service_name
+        and task.slot != location.slot <= requirements.member_count
+        and not location.is_network
+        for volume in (volumes if requirements.member_volumes else ())
+        for location in locations_on(volume, node_id)
+    )
+
+
+def rank_targets(view: View, move: VolumeMove, excluded: Collection[NodeId]) -> list[Node]:
+    """Return the candidate targets, best first: away from other replicas, then least loaded."""
+    services = {requirements.task.service_id for requirements in _list_requirements(view, move)}
+    planned = [other.target_id for other in view.all(VolumeMove) if not other.is_finished]
+
+    def rank(node: Node) -> tuple[int, int, str]:
+        tasks = [task for task in view.tasks_of_node(node.id) if task.is_wanted]
+        replicas = sum(task.service_id in services for task in tasks)
+        return replicas, len(tasks) + planned.count(node.id), node.name
+
+    nodes = (node for node in view.all(Node) if node.runs_tasks and node.id not in excluded)
+    return sorted(nodes, key=rank)

@@ -1,0 +1,135 @@
+"""Runs the work of a move on its two nodes. The files travel directly between them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from skep.api import codec
+from skep.domain.base import NodeId, TaskId
+from skep.domain.messages.execution import (
+    ExecOutput,
+    ExecSpec,
+    ExecStreamRequest,
+    TransferStep,
+    VolumeAction,
+    VolumeJob,
+    VolumeTransfer,
+)
+from skep.domain.rows.moves import VolumeMove
+from skep.domain.rows.nodes import Node
+from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.peers import create_link
+from skep.manager.cluster.nodeproxy.volumes import NullStream
+from skep.manager.operations.moves.core.planning import list_volumes
+from skep.runtime.actor import run_concurrently
+
+# Enough for a petabyte, and small enough that sums of sizes fit into a row.
+DIGITS_LIMIT = 15
+ERROR_GRACE_S = 2.0
+
+
+class _Reports(NullStream):
+    """Receives the output of a step, which consists of byte counts."""
+
+    def __init__(self, on_report: Callable[[int], None]) -> None:
+        self.size_bytes = 0
+        self.exit_code: int | None = None
+        self._on_report = on_report
+
+    async def send(self, frame: bytes) -> None:
+        output = codec.decode(ExecOutput, frame)
+        self.exit_code = output.exit_code
+        if output.data.isdigit() and len(output.data) <= DIGITS_LIMIT:
+            self.size_bytes = int(output.data)
+            self._on_report(self.size_bytes)
+
+
+class Transfer:
+    """The node work of one move.
+
+    Methods raise CallError: FAILED_PRECONDITION if a node reports a failure, and another code if
+    the work was interrupted and can be repeated.
+    """
+
+    def __init__(self, execs: ExecProxy, move: VolumeMove) -> None:
+        self.copied_bytes = 0
+        self._execs = execs
+        self._move = move
+
+    async def check(self) -> int:
+        """Verify that the target can take the files, and return their size in bytes."""
+        move, total_bytes, replaced_bytes = self._move, 0, 0
+        for volume in list_volumes(self._execs.store.tables, move):
+            measure = VolumeTransfer(step=TransferStep.MEASURE)
+            total_bytes += await self._run(move.source_id, volume.name, measure)
+            # A drain chooses its targets, so it may replace only the copies that are listed.
+            is_listed = volume.old_copy_on(move.target_id) is not None
+            check = VolumeTransfer(
+                step=TransferStep.CHECK,
+                size_bytes=max(total_bytes - replaced_bytes, 0),
+                overwrite=is_listed or (move.overwrite and not move.drain_id),
+            )
+            replaced_bytes += await self._run(move.target_id, volume.name, check)
+        return total_bytes
+
+    async def copy(self, *, is_final: bool) -> None:
+        """Make one pass over all volumes. The final pass compares the contents of all files."""
+        self.copied_bytes = 0
+        for name in self._move.names:
+            await self._copy_volume(name, is_final)
+
+    async def _copy_volume(self, name: str, is_final: bool) -> None:
+        env, move, earlier_bytes = self._execs.env, self._move, self.copied_bytes
+        view = self._execs.store.tables
+        serving, connecting = create_link(view, env.ids.new_id(), move.source_id, move.target_id)
+        listening = asyncio.Event()
+
+        def on_progress(size_bytes: int) -> None:
+            self.copied_bytes = earlier_bytes + size_bytes
+
+        async def send() -> None:
+            step = VolumeTransfer(step=TransferStep.SEND, link=serving, is_final=is_final)
+            try:
+                await self._run(move.source_id, name, step, lambda _: listening.set())
+            except CallError:
+                # A failure ends both sides, and the receiver has the messages of both.
+                if listening.is_set():
+                    await env.clock.sleep(ERROR_GRACE_S)
+                raise
+
+        async def receive() -> None:
+            await listening.wait()
+            step = VolumeTransfer(step=TransferStep.RECEIVE, link=connecting, is_final=is_final)
+            await self._run(move.target_id, name, step, on_progress)
+
+        await run_concurrently(env, f"move/{move.id}/copy", [send(), receive()])
+
+    async def _run(
+        self,
+        node_id: NodeId,
+        name: str,
+        transfer: VolumeTransfer,
+        on_report: Callable[[int], None] = lambda _: None,
+    ) -> int:
+        """Run a step on a node, and return the last byte count that the node reported."""
+        execs, engine = self._execs, dict(self._move.volumes)[name]
+        node, sessions = execs.store.tables.get(Node, node_id), execs.leader.dispatcher
+        subject = f"node {node_id if node is None else node.name}"
+        if sessions is None or sessions.session_of(node_id) is None:
+            raise CallError(Code.UNAVAILABLE, f"{subject} is not connected")
+        job = VolumeJob(action=VolumeAction.MEASURE, name=name, engine=engine, transfer=transfer)
+        request = ExecStreamRequest(
+            stream_id=execs.env.ids.new_id(), task_id=TaskId(""), spec=ExecSpec(argv=()), volume=job
+        )
+        reports = _Reports(on_report)
+        try:
+            await execs.run_on_node(reports, node_id, request, sessions)
+        except CallError as error:
+            raise CallError(error.code, f"{subject}: {error.message}") from None
+        except (StreamBroken, Rejected) as error:
+            raise CallError(Code.UNKNOWN, f"{subject}: {error}") from None
+        if reports.exit_code != 0:
+            raise CallError(Code.UNKNOWN, f"{subject} did not confirm the transfer")
+        return reports.size_bytes

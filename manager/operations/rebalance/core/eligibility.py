@@ -1,0 +1,84 @@
+"""Decides which services can be rebalanced without risk to their data or their clients."""
+
+from __future__ import annotations
+
+from skep.domain.members import is_numbered
+from skep.domain.rows.nodes import Node, supports_task_streams
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.reboots import Reboot
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import PortMode, RestartCondition, ServiceMode
+from skep.domain.storage import (
+    StorageKind,
+    has_writable_storage,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    writable_storage_of,
+)
+from skep.domain.updates import find_overlap_obstacle
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator.core.slots import is_up_to_date
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+
+
+def has_replicas(service: Service) -> bool:
+    """Return whether a service has tasks that the scheduler is free to place and keeps running."""
+    is_active = not (service.is_removing or service.is_stopped or service.one_off)
+    return is_active and service.spec.mode is ServiceMode.REPLICATED and service.spec.replicas > 0
+
+
+def find_cluster_obstacle(view: View) -> str:
+    """Return why no task may be moved now, or "" if tasks may be moved."""
+    is_rebooting = any(not reboot.is_finished for reboot in view.all(Reboot))
+    return "a rolling reboot is in progress" if is_rebooting else ""
+
+
+def find_obstacle(view: View, snapshot: Snapshot) -> str:
+    """Return why a service's tasks must stay where they are, or "" if they may be moved."""
+    return _find_in_spec(snapshot) or _find_in_status(view, snapshot)
+
+
+def _find_in_spec(snapshot: Snapshot) -> str:
+    service, spec = snapshot.service, snapshot.spec
+    tasks = [task for task in snapshot.tasks if task.is_wanted]
+    if spec.has_members or is_numbered(spec) or snapshot.budget() is not None:
+        return "it has members, numbered replicas or a disruption budget"
+    # Even with `x-movable`, the data would stay behind.
+    if any(item.kind is not StorageKind.SHARED for item in writable_storage_of(spec)) or any(
+        task.volumes or snapshot.is_pinned(task) for task in tasks
+    ):
+        return "it has storage on its nodes"
+    if any(map(snapshot.forbids_overlap, tasks)):
+        is_writer = has_writable_storage(spec)
+        return "it has single-writer storage" if is_writer else "its tasks must stop first"
+    is_on_host_network = spec.task.run.container.network_mode == "host"
+    if is_on_host_network or any(port.mode is PortMode.HOST for port in spec.ports):
+        return "clients connect to its nodes directly"
+    is_one_shot = service.done_revision == service.task_revision
+    if is_one_shot or spec.task.restart.condition is RestartCondition.NONE:
+        return "its tasks must run only once"
+    obstacle = None if spec.update.order else find_overlap_obstacle(spec, tasks)
+    return f"its tasks must stop first, because it has {obstacle.what}" if obstacle else ""
+
+
+def _find_in_status(view: View, snapshot: Snapshot) -> str:
+    service, stack = snapshot.service, view.get(Stack, snapshot.service.stack_id or "")
+    if service.update and (service.update.state.is_active or service.update.state.is_paused):
+        return "its update has not finished"
+    if stack is not None and stack.update is not None and stack.update.state.is_active:
+        return "its stack is being deployed"
+    if service.holds or service.queued_at_ns is not None or not has_replicas(service):
+        return "it is being stopped or started"
+    tasks = [task for task in snapshot.tasks if task.is_wanted]
+    is_retaining = is_single_replica(service.spec) and may_retain_anonymous_volumes(service.spec)
+    if is_retaining and any(_may_have_volumes(view, task) for task in tasks):
+        return "its image may have volumes that are not recorded yet; upgrade its node"
+    is_ready = all(is_up_to_date(snapshot, task) for task in tasks)
+    is_complete = len(tasks) == len({task.slot for task in tasks}) == service.spec.replicas
+    return "" if is_ready and is_complete else "not all of its replicas are ready"
+
+
+def _may_have_volumes(view: View, task: Task) -> bool:
+    """A 0.2.0 agent does not report a container's anonymous volumes, and deletes them with it."""
+    node = view.get(Node, task.node_id or "")
+    return bool(task.status.volumes) or (node is not None and not supports_task_streams(node))

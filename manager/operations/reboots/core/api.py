@@ -1,0 +1,109 @@
+"""The mutations that start and cancel a rolling reboot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.reboots import (
+    DEFAULT_TIMEOUT_NS,
+    CancelRebootRequest,
+    InterruptionKind,
+    Reboot,
+    RebootNodesRequest,
+    RebootPhase,
+    RebootTarget,
+)
+from skep.errors import invalid_field
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.features import require_upgraded
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.reboots.core import checks, steps
+from skep.manager.orchestration.upgrades import require_no_reboot, require_no_upgrade
+from skep.manager.workloads.resources.core.find import find
+
+MIN_TIMEOUT_NS, MAX_TIMEOUT_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
+FINISHED_LIMIT = 5
+# Checking a node reads all tasks. Further nodes are checked only when it is their turn.
+CHECKED_LIMIT = 10
+
+
+def select_nodes(view: View, refs: Sequence[str], now_ns: int, *, is_all: bool) -> list[Node]:
+    """Return the nodes to reboot, in order.
+
+    Raises:
+        CallError: A node does not exist or cannot be rebooted, or a reboot or upgrade is running.
+        Rejected: Both or neither of `refs` and `is_all` are set.
+    """
+    if is_all == bool(refs):
+        raise invalid_field("nodes", "specify either the nodes to reboot or all nodes")
+    require_upgraded(view, "reboots")
+    require_no_reboot(view)
+    require_no_upgrade(view, now_ns)
+    nodes = sorted(view.all(Node), key=lambda node: (bool(node.control_address), node.name))
+    if refs:
+        nodes = list({node.id: node for node in (find(view, Node, ref) for ref in refs)}.values())
+    for node in nodes:
+        if not node.is_responsive:
+            advice = "start it or remove it" + (", or name the other nodes" if is_all else "")
+            raise failed_precondition(f"cannot reboot {node.name}: it is {node.status}; {advice}")
+        if reason := checks.why_unsupported(node):
+            raise failed_precondition(f"cannot reboot {node.name}: {reason}")
+    return nodes
+
+
+def find_active(view: View) -> Reboot | None:
+    """Return the unfinished reboot, if there is one."""
+    return next((reboot for reboot in view.all(Reboot) if not reboot.is_finished), None)
+
+
+def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: Callable[[], str]) -> Reboot:
+    """Start a rolling reboot.
+
+    Raises:
+        CallError: See `select_nodes`. Also raised if an interruption has not been accepted.
+        Rejected: The selection or the timeout is invalid.
+    """
+    timeout_ns = DEFAULT_TIMEOUT_NS if request.timeout_ns is None else request.timeout_ns
+    if not MIN_TIMEOUT_NS <= timeout_ns <= MAX_TIMEOUT_NS:
+        raise invalid_field("timeout_ns", "must be between 10s and 24h")
+    nodes = select_nodes(tx, request.nodes, tx.now_ns, is_all=request.all)
+    accepted = {(item.node_id, item.kind) for item in request.accepted}
+    for node in nodes[:CHECKED_LIMIT]:
+        for item in checks.list_interruptions(tx, node, unreachable=()):
+            if (item.node_id, item.kind) not in accepted:
+                raise failed_precondition(f"this interruption was not confirmed: {item.message}")
+    for old in sorted(tx.all(Reboot), key=lambda row: row.created_at_ns)[:-FINISHED_LIMIT]:
+        tx.remove(Reboot, old.id)
+    targets = tuple(
+        RebootTarget(
+            id=node.id,
+            name=node.name,
+            accepted=tuple(kind for kind in InterruptionKind if (node.id, kind) in accepted),
+        )
+        for node in nodes
+    )
+    reboot = Reboot(
+        id=new_id(), pending=targets, phase_started_at_ns=tx.now_ns, timeout_ns=timeout_ns
+    )
+    tx.create(reboot)
+    return tx.get(Reboot, reboot.id) or reboot
+
+
+def cancel_reboot(tx: Transaction, request: CancelRebootRequest) -> Reboot:
+    """Cancel the reboot. A node that has been ordered to reboot is still waited for and restored.
+
+    Raises:
+        CallError: No reboot is in progress.
+    """
+    reboot = find_active(tx)
+    if reboot is None:
+        raise failed_precondition("no reboot is in progress")
+    reboot = replace(reboot, is_canceled=True)
+    if reboot.phase in (RebootPhase.WAITING, RebootPhase.DRAINING):
+        steps.fail(tx, reboot, "it was canceled")
+    else:
+        tx.update(reboot)
+    return tx.get(Reboot, reboot.id) or reboot

@@ -1,0 +1,32 @@
+"""The calls of the Control service that inspect reboots."""
+
+from __future__ import annotations
+
+from skep.domain.rows.reboots import (
+    Interruption,
+    ListRebootsRequest,
+    ListRebootsResponse,
+    PlanRebootRequest,
+    PlanRebootResponse,
+    Reboot,
+)
+from skep.manager.cluster.context import ApiContext
+from skep.manager.operations.reboots.core.api import select_nodes
+from skep.manager.operations.reboots.core.checks import list_interruptions
+
+
+def list_reboots(context: ApiContext, request: ListRebootsRequest) -> ListRebootsResponse:
+    """Return the unfinished reboot and the most recent finished reboots."""
+    reboots = sorted(context.store.tables.all(Reboot), key=lambda row: row.created_at_ns)
+    return ListRebootsResponse(reboots=tuple(reboots))
+
+
+async def plan_reboot(context: ApiContext, request: PlanRebootRequest) -> PlanRebootResponse:
+    """Return what a reboot would interrupt. It runs on the leader, which monitors the managers."""
+    view, unreachable = context.store.tables, context.leader.unreachable_managers()
+    interruptions: list[Interruption] = []
+    for node in select_nodes(view, request.nodes, context.store.wall_ns, is_all=request.all):
+        interruptions += list_interruptions(view, node, unreachable)
+        # Each node takes a pass over all tasks, and the leader must stay responsive.
+        await context.env.clock.sleep(0.0)
+    return PlanRebootResponse(interruptions=tuple(interruptions))

@@ -1,0 +1,166 @@
+"""Builds the first database of a cluster that is restored from a backup."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from skep.domain.base import ClusterId, replace
+from skep.domain.messages.backups import Repository
+from skep.domain.rows.backups import (
+    Backup,
+    BackupCredentials,
+    BackupDestination,
+    BackupSeries,
+    RepositoryLocation,
+)
+from skep.domain.rows.holds import ServiceHold
+from skep.domain.rows.images import Image
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import LostVolume, Service, Task, Volume
+from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.recovery import RECOVERY_ID, Recovery
+from skep.domain.rows.restores import Restore, RestoreTarget
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.jobs import RunState
+from skep.domain.spec.service import ServiceMode
+from skep.errors import Rejected
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.tables import Tables, View
+from skep.manager.orchestration.orchestrator.core.slots import is_done
+from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
+from skep.manager.workloads.resources.core.losses import restore_database
+
+HOLD_REASON = "the cluster is being restored; see 'skep cluster continue-restore'"
+_INTERRUPTED = "it was in progress when the cluster was backed up, so its outcome is unknown"
+
+
+class ClusterBackup(NamedTuple):
+    """A saved database. If it was read from a destination, restoring it also restores the data."""
+
+    database: Database
+    destination: BackupDestination | None = None
+    """The destination, with its current address and credentials."""
+    path: str = ""
+    """The repository that the database was read from."""
+    node_count: int = 1
+
+
+def list_active_nodes(view: View) -> list[Node]:
+    """Return the nodes that accept tasks."""
+    return [node for node in view.all(Node) if node.runs_tasks and accepts_tasks(node)]
+
+
+def resolve_destination(
+    old: View, repository: Repository, worker_credentials: BackupCredentials | None
+) -> BackupDestination:
+    """Return the destination of a saved database, updated to match how it was just reached.
+
+    The bucket may have been copied, and its credentials may have been rotated since the backup.
+
+    Raises:
+        Rejected: The database does not name an external destination for its own backups.
+    """
+    locations = (series.repository for series in old.all(BackupSeries) if not series.volume)
+    name = next((location.destination for location in locations if location), "")
+    saved = old.get(BackupDestination, name)
+    if saved is None or saved.endpoint is None:
+        raise Rejected("the backup was not saved to an S3 or SFTP destination")
+    is_shared = saved.worker_credentials == saved.manager_credentials
+    default = repository.credentials if is_shared else saved.worker_credentials
+    return replace(
+        saved,
+        endpoint=repository.endpoint,
+        manager_credentials=repository.credentials,
+        worker_credentials=worker_credentials or default,
+    )
+
+
+def build_database(
+    backup: ClusterBackup, cluster_id: ClusterId, block: int, now_ns: int
+) -> Database:
+    """Return the new cluster's database. `now_ns` is the wall time."""
+    database = restore_database(backup.database, cluster_id, block, now_ns)
+    old, new = backup.database.tables, database.tables
+    _drop_unfinished_volumes(old, new)
+    if backup.destination is None:
+        return database
+    new.put(backup.destination)
+    labels = ((f"{node.name}/{key}", value) for node in old.all(Node) for key, value in node.labels)
+    new.put(
+        Recovery(
+            id=RECOVERY_ID,
+            created_at_ns=now_ns,
+            repository=RepositoryLocation(destination=backup.destination.id, path=backup.path),
+            node_count=backup.node_count,
+            node_labels=tuple(labels),
+            has_shared_storage=any(pool.bricks for pool in old.all(StoragePool)),
+        )
+    )
+    for image in old.all(Image):
+        new.put(replace(image, copies=()))
+    hold = ServiceHold(operation_id=RECOVERY_ID, reason=HOLD_REASON, ignores_budget=True)
+    for service in tuple(new.all(Service)):
+        if service.one_off is None:
+            new.put(replace(_fail_active_runs(service, now_ns), holds=(hold,)))
+            for task in _list_completed_tasks(old, service):
+                new.put(task)
+    for stack in tuple(new.all(Stack)):
+        # These paths were found on nodes that no longer exist.
+        paths = (
+            replace(path, nodes=(), may_create=False) if path.nodes else path
+            for path in stack.host_paths
+        )
+        new.put(replace(stack, host_paths=tuple(paths)))
+    _lose_global_volumes(old, new)
+    return database
+
+
+def _drop_unfinished_volumes(old: View, new: Tables) -> None:
+    """Remove the volumes that restores had created, but had not filled yet."""
+    for restore in old.all(Restore):
+        is_new = restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH)
+        for part in restore.parts if is_new and not restore.is_finished else ():
+            if (volume := new.named(Volume, part.volume)) is not None:
+                new.remove(Volume, volume.id)
+
+
+def _fail_active_runs(service: Service, now_ns: int) -> Service:
+    """End a job's runs, which may have completed in the old cluster and must not be repeated."""
+    if service.job is None:
+        return service
+    runs = (
+        replace(run, state=RunState.FAILED, ended_ns=now_ns, message=_INTERRUPTED)
+        if run.is_active
+        else run
+        for run in service.job.runs
+    )
+    return replace(service, job=replace(service.job, runs=tuple(runs)))
+
+
+def _list_completed_tasks(old: View, service: Service) -> list[Task]:
+    """Return the tasks that are the only record that a one-shot service has already run."""
+    if service.spec.mode is not ServiceMode.REPLICATED:
+        return []
+    snapshot = read_snapshot(old, service, now_ns=0)
+    latest = {task.slot: task for task in sorted(snapshot.tasks, key=lambda t: t.created_at_ns)}
+    return [
+        replace(task, node_id=None, address="", attachments=())
+        for task in latest.values()
+        if is_done(snapshot, task)
+    ]
+
+
+def _lose_global_volumes(old: View, new: Tables) -> None:
+    """Mark global services' volumes as lost if they have backups, or they would start empty."""
+    series_ids = {row.series_id for row in old.all(Backup) if row.repository.node_id is None}
+    names = {series.volume for series in old.all(BackupSeries) if series.id in series_ids}
+    services = {row.name for row in old.all(Service) if row.spec.mode is ServiceMode.GLOBAL}
+    for saved in old.all(Volume):
+        lost = [
+            LostVolume(service_name=location.service_name, slot=location.slot, node_name=node.name)
+            for location in saved.locations
+            if location.service_name in services and (node := old.get(Node, location.node_id))
+        ]
+        if lost and saved.name in names and (volume := new.get(Volume, saved.id)):
+            new.put(replace(volume, lost=(*volume.lost, *lost)))

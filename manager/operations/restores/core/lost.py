@@ -1,0 +1,171 @@
+"""Finds the data that is stranded on dead nodes, and starts restores that replace it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.backups import Backup
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import LostVolume, OldCopy, Service, Volume
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.rows.states import DesiredState
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.restores.core.selection import (
+    Slot,
+    build_part,
+    list_copy_backups,
+    why_unusable,
+)
+from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.losses import only_copies_on
+from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
+
+
+class StrandedCopy(NamedTuple):
+    """A copy of a volume that is lost, or is on a node that is down."""
+
+    volume: Volume
+    node_name: str
+    """Empty for a shared volume."""
+    slots: tuple[Slot, ...]
+    down_node_id: NodeId | None = None
+    """The node, if the copy has not been recorded as lost yet."""
+
+
+def list_current_slots(view: View, copy: StrandedCopy) -> list[Slot]:
+    """Return the slots of a copy whose services still mount it."""
+    volume, matcher = copy.volume, VolumeMatcher(copy.volume.name)
+    is_implicit = volume.is_bind or volume.anonymous is not None
+    return [
+        slot
+        for slot in copy.slots
+        if (service := view.named(Service, slot[0]))
+        and (is_implicit or matcher.is_used_by(service.spec))
+    ]
+
+
+def find_groups(view: View) -> list[list[StrandedCopy]]:
+    """Return all stranded copies. Copies that a slot uses together are in the same group."""
+    groups: list[tuple[set[tuple[str, Slot]], list[StrandedCopy]]] = []
+    for copy in sorted(_find_copies(view), key=lambda copy: (copy.node_name, copy.volume.name)):
+        keys = {(copy.node_name, slot) for slot in list_current_slots(view, copy) if copy.node_name}
+        linked = [group for group in groups if not keys.isdisjoint(group[0])]
+        groups = [group for group in groups if keys.isdisjoint(group[0])]
+        members = [member for _, copies in linked for member in copies]
+        groups.append((keys.union(*(group[0] for group in linked)), [*members, copy]))
+    return [copies for _, copies in groups]
+
+
+def _find_copies(view: View) -> Iterator[StrandedCopy]:
+    users = VolumeUsers(view)
+    for volume in view.all(Volume):
+        for name in {place.node_name for place in volume.lost}:
+            slots = [(at.service_name, at.slot) for at in volume.lost if at.node_name == name]
+            if not name:
+                slots = [(service, 0) for service in sorted(users.find(volume.name))]
+            yield StrandedCopy(volume, name, tuple(slots))
+    for node in view.all(Node):
+        by_volume: dict[str, list[Slot]] = {}
+        for volume, place in only_copies_on(view, node) if node.state is NodeState.DOWN else ():
+            by_volume.setdefault(volume.id, []).append((place.service_name, place.slot))
+        for volume_id, slots in by_volume.items():
+            yield StrandedCopy(find(view, Volume, volume_id), node.name, tuple(slots), node.id)
+
+
+def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
+    """Give up a copy on a node that is down. If the node returns, it stops the copy's tasks."""
+    node_id = copy.down_node_id
+    if node_id is None:
+        return
+    for task in tx.tasks_of_node(node_id):
+        if task.is_wanted and (task.as_origin().service_name, task.slot) in copy.slots:
+            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+    volume = find(tx, Volume, copy.volume.id)
+    places = [
+        place
+        for place in volume.locations
+        if place.node_id == node_id and (place.service_name, place.slot) in copy.slots
+    ]
+    lost = (
+        LostVolume(service_name=name, slot=slot, node_name=copy.node_name)
+        for name, slot in copy.slots
+    )
+    old_copy = OldCopy(node_id=node_id, engine=places[0].engine, moved_at_ns=tx.now_ns)
+    tx.update(
+        replace(
+            volume,
+            locations=tuple(place for place in volume.locations if place not in places),
+            lost=(*volume.lost, *lost),
+            old_copies=(*volume.old_copies, *(() if volume.is_bind else (old_copy,))),
+        )
+    )
+
+
+def start_restore(
+    tx: Transaction, restore_id: str, sources: Sequence[tuple[StrandedCopy, Backup | None]]
+) -> Restore:
+    """Create a pending restore for copies of one group. A copy without a backup starts empty.
+
+    Services that depend on the copies' users are held, unless another replica is serving them.
+    """
+    parts = []
+    for copy, backup in sources:
+        mark_lost(tx, copy)
+        part = RestorePart(volume=copy.volume.name)
+        if backup is not None:
+            part = build_part(tx, backup, copy.volume.name, copy.slots)
+        parts.append(replace(part, lost_node=copy.node_name))
+    names = {name for copy, _ in sources for name, _ in list_current_slots(tx, copy)}
+    users = [service for name in sorted(names) if (service := tx.named(Service, name))]
+    dependents = [
+        dependent
+        for service in users
+        if not _is_serving(tx, service)
+        for dependent in holds.find_dependents(tx, service)
+    ]
+    reason = f"volume {parts[0].volume} is being restored"
+    holds.hold_services(tx, (service.id for service in dependents), restore_id, reason)
+    restore = Restore(
+        id=restore_id,
+        target=RestoreTarget.LOST,
+        # The parts with a backup come first, because the node has no work for the others.
+        parts=tuple(sorted(parts, key=lambda part: not part.backup_id)),
+        stack=sources[0][0].volume.stack,
+        author=author_of(tx),
+        phase_at_ns=tx.now_ns,
+        services=tuple(sorted({service.name for service in (*users, *dependents)})),
+    )
+    tx.create(restore)
+    return restore
+
+
+def _is_serving(view: View, service: Service) -> bool:
+    tasks = view.tasks_of_service(service.id)
+    return any(t.is_wanted and t.status.is_available and t.lost_at_ns is None for t in tasks)
+
+
+def restore_lost_volumes(
+    tx: Transaction,
+    new_id: Callable[[], str],
+    usable: Callable[[Backup], bool] = lambda backup: True,
+) -> list[Restore]:
+    """Start restoring every lost copy from its latest backup that `usable` accepts.
+
+    The restores wait for an eligible node. Copies without such a backup remain lost.
+    """
+    restores = []
+    for group in find_groups(tx):
+        sources = []
+        for copy in group:
+            backups = list_copy_backups(tx, copy.volume, copy.slots)
+            good = (row for row in backups if not why_unusable(tx, row) and usable(row))
+            if copy.down_node_id is None and (backup := next(good, None)):
+                sources.append((copy, backup))
+        if sources:
+            restores.append(start_restore(tx, new_id(), sources))
+    return restores

@@ -1,0 +1,180 @@
+"""Chooses the node of a restore, and locks its volumes."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from skep.domain.base import NodeId, TaskId, replace
+from skep.domain.messages.backups import why_cannot_back_up
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.restores import Restore, RestorePart, RestorePhase, RestoreTarget
+from skep.domain.spec.service import Resources
+from skep.domain.volumes import can_use
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.restores.core.runs import needs_run
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
+from skep.manager.workloads.resources.core import holds
+
+# Maximum number of nodes for which an error explains why they are not eligible.
+SHOWN_LIMIT = 4
+
+
+def get_volume(view: View, part: RestorePart) -> Volume:
+    """Return the volume that receives a part. Raises CallError if it has been removed."""
+    volume = view.named(Volume, part.volume)
+    if volume is None:
+        raise failed_precondition(f"volume {part.volume} has been removed")
+    return volume
+
+
+def place(tx: Transaction, restore: Restore) -> Restore:
+    """Start a pending restore on its requested node, or else on the best eligible node.
+
+    Raises:
+        CallError: No node is eligible, or another operation is using a volume.
+    """
+    node = _choose_node(tx, restore)
+    for part in restore.parts:
+        volume = get_volume(tx, part)
+        holds.lock_volume(tx, volume.id, restore.id, "restored")
+        if restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH):
+            holds.hold_volume(tx, volume.id, restore.id)
+        elif restore.target is RestoreTarget.LOST:
+            # Keeps other replicas from starting on the files before they are complete.
+            holds.hold_volume(tx, volume.id, restore.id, node_id=node.id)
+    restore = replace(
+        restore, node_id=node.id, phase=RestorePhase.STAGING, phase_at_ns=tx.now_ns, message=""
+    )
+    tx.update(restore)
+    return restore
+
+
+def _choose_node(tx: Transaction, restore: Restore) -> Node:
+    nodes = [n for n in tx.all(Node) if n.runs_tasks and restore.node_id in (None, n.id)]
+    tasks = _list_lost_slots(tx, restore)
+    eligible = nodes_for(_without_old_files(tx, restore), tasks) if tasks else None
+    others = [row for row in tx.all(Restore) if row.id != restore.id and not row.is_finished]
+    reasons = {}
+    for node in nodes:
+        reason = next(filter(None, (_why_unfit(tx, restore, p, node) for p in restore.parts)), "")
+        if not reason and eligible is not None and node.id not in eligible:
+            reason = "it does not meet the constraints, reservations or other mounts of the service"
+        if any(row.node_id == node.id and _may_compete(tx, tasks, row) for row in others):
+            reason = reason or "it is busy with another restore"
+        reasons[node.name] = reason
+    candidates = [node for node in nodes if not reasons[node.name]]
+    if not candidates:
+        details = "; ".join(f"{name}: {reasons[name]}" for name in sorted(reasons)[:SHOWN_LIMIT])
+        raise failed_precondition(
+            f"no eligible node for volume {restore.parts[0].volume} "
+            f"({details or 'no node runs tasks'})"
+        )
+    load: Counter[NodeId | None] = Counter(row.node_id for row in others)
+    load.update(place.node_id for volume in tx.all(Volume) for place in volume.locations)
+    # A node that has the original volume gains no access to data that it could not already read.
+    source = tx.named(Volume, restore.parts[0].replaces)
+    holders = {place.node_id for place in source.locations} if source else set()
+    holders.update(node.id for node in candidates if node.name == restore.parts[0].lost_node)
+    own, replicas = _find_service_nodes(tx, restore, others)
+
+    def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
+        id_ = node.id
+        return id_ not in holders, id_ not in own, id_ in replicas, load[id_], node.name
+
+    return min(candidates, key=rank)
+
+
+def _find_service_nodes(
+    view: View, restore: Restore, others: list[Restore]
+) -> tuple[set[NodeId | None], set[NodeId | None]]:
+    """Return the nodes with other volumes of the restored slot, and those of the other replicas.
+
+    A slot can run only if all its volumes are on one node, and members need separate nodes.
+    """
+    part = restore.parts[0]
+    creating = (row for row in others if row.target is RestoreTarget.NEW)
+    places = [(at.service, at.slot, row.node_id) for row in creating for at in row.parts]
+    for volume in view.all(Volume):
+        places += [(at.service_name, at.slot, at.node_id) for at in volume.locations]
+    slots = [(slot, node_id) for name, slot, node_id in places if name == part.service]
+    own = {node_id for slot, node_id in slots if slot == part.slot}
+    return own, {node_id for slot, node_id in slots if slot != part.slot}
+
+
+def _why_unfit(view: View, restore: Restore, part: RestorePart, node: Node) -> str:
+    volume = get_volume(view, part)
+    is_in_place = restore.target is RestoreTarget.EXISTING
+    has_run = needs_run(restore, part)
+    if not node.is_responsive:
+        return f"it is {node.status}"
+    if (has_run or not is_in_place) and not accepts_tasks(node):
+        return "it does not accept new tasks"
+    if part.backup_id and (reason := why_cannot_back_up(node)):
+        return reason
+    has_engine = not part.engine or part.engine in node.description.engines
+    if not volume.is_bind and not (
+        has_engine and can_use(node.description.attributes, volume.driver)
+    ):
+        return f"it cannot mount volume {volume.name}"
+    if any(removed.name == volume.name for removed in node.removed_volumes):
+        return f"it is still deleting an earlier volume named {volume.name}"
+    if restore.target is RestoreTarget.LOST:
+        return _why_occupied(volume, part, node)
+    service = view.named(Service, part.service)
+    if service is None or (is_in_place and not has_run):
+        return ""
+    requirements = RequirementsReader(view).without_storage(_build_task(service, part.slot))
+    return (requirements and incompatibility(node, requirements)) or ""
+
+
+def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
+    """Return which files on a node prevent it from replacing a lost copy, or ""."""
+    if any(place.node_id == node.id and not place.is_read_only for place in volume.locations):
+        return f"it has another replica's data in volume {volume.name}"
+    # A backup moves such files aside, but nothing runs on the node for an empty volume.
+    is_former = any(place.node_id == node.id for place in volume.former_locations)
+    is_former |= any(copy.node_id == node.id for copy in volume.old_copies)
+    if not part.backup_id and (is_former or node.name == part.lost_node):
+        return f"it may have old files in volume {volume.name}"
+    return ""
+
+
+def _may_compete(view: View, tasks: list[Task], other: Restore) -> bool:
+    """Return whether the tasks that another restore will start may leave no space for these."""
+    services = filter(None, (view.get(Service, task.service_id) for task in tasks))
+    return other.target is RestoreTarget.LOST and any(
+        service.spec.task.reservations != Resources()
+        or any(part.service == service.name for part in other.parts)
+        for service in services
+    )
+
+
+def _list_lost_slots(view: View, restore: Restore) -> list[Task]:
+    return [
+        _build_task(service, place.slot)
+        for part in (restore.parts if restore.target is RestoreTarget.LOST else ())
+        for place in get_volume(view, part).lost
+        if place.node_name == part.lost_node
+        and (service := view.named(Service, place.service_name))
+    ]
+
+
+def _without_old_files(tx: Transaction, restore: Restore) -> View:
+    view = Transaction(tx, tx.now_ns)
+    for part in restore.parts:
+        view.update(replace(get_volume(tx, part), partly_restored_on=(), old_copies=()))
+    return view
+
+
+def _build_task(service: Service, slot: int) -> Task:
+    return Task(
+        id=TaskId(""),
+        service_id=service.id,
+        service_name=service.name,
+        revision=service.task_revision,
+        slot=slot,
+    )

@@ -1,0 +1,301 @@
+"""Validates and authorizes requests to restore or verify a backup, and to cancel a restore."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.messages.restores import CancelRestoreRequest, RestoreBackupRequest
+from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.restores import Restore, RestorePart, RestorePhase, RestoreTarget
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
+from skep.domain.spec.preview import READ_ONLY, is_allowed
+from skep.domain.spec.storage import SHARED
+from skep.domain.volumes import volume_name_problem
+from skep.errors import invalid_field
+from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.restores.core import lost, outcomes
+from skep.manager.operations.restores.core.placement import get_volume, place
+from skep.manager.operations.restores.core.selection import build_part, count_copies, select_backup
+from skep.manager.operations.restores.core.steps import check_holds, check_runs
+from skep.manager.orchestration.services.previews import find_offers
+from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.authorization.core.ownership import Owners, denied, describe_limits
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.volume_users import VolumeUsers
+
+# Active restores per deployer. Each takes a stream, and disk space that no quota covers.
+ACTIVE_LIMIT = 4
+CHECK_LIMIT = 8192
+
+
+def restore_backup(
+    tx: Transaction, request: RestoreBackupRequest, new_id: Callable[[], str]
+) -> Restore:
+    """Start a restore or a verification.
+
+    Raises:
+        Rejected: The request is invalid.
+        CallError: There is no usable backup, the caller may not access it or its target, or the
+            restore cannot start now.
+    """
+    _check_request(request)
+    user = permissions.limited_user(tx, tx.caller)
+    backup = select_backup(tx, _find_series(tx, request, user), request)
+    step = Transaction(tx, tx.now_ns)
+    step.caller = tx.caller
+    restore = launch(step, _create(step, request, backup, new_id()), request.node, new_id)
+    if not request.dry_run:
+        tx.merge(step)
+    return restore
+
+
+def launch(tx: Transaction, restore: Restore, node: str, new_id: Callable[[], str]) -> Restore:
+    """Authorize and place a new restore, and try its later steps so that it is rejected early."""
+    user = permissions.limited_user(tx, tx.caller)
+    active = [row for row in tx.all(Restore) if not row.is_finished and row.id != restore.id]
+    if user is not None:
+        for part in restore.parts:
+            permissions.check_volume(tx, user, get_volume(tx, part))
+            _check_source(tx, part)
+        if sum(row.author == restore.author for row in active) >= ACTIVE_LIMIT:
+            raise failed_precondition(
+                f"{restore.author} already has {ACTIVE_LIMIT} active restores; wait for one to "
+                "finish"
+            )
+    names = {part.volume for part in restore.parts}
+    for other in active:
+        if busy := names.intersection(part.volume for part in other.parts):
+            raise failed_precondition(
+                f"volume {min(busy)} is already being restored; wait, or run 'skep backup cancel "
+                f"{other.id}'"
+            )
+    restore = place(tx, replace(restore, node_id=find(tx, Node, node).id) if node else restore)
+    check_runs(tx, restore, new_id)
+    if restore.target is RestoreTarget.EXISTING:
+        trial = Transaction(tx, tx.now_ns)
+        restore = outcomes.hold_users(trial, restore)
+        check_holds(trial, restore)
+        tx.update(restore)
+    return restore
+
+
+def cancel_restore(tx: Transaction, request: CancelRestoreRequest) -> Restore:
+    """Cancel a restore. Raises CallError if it does not exist or can no longer be reverted."""
+    restore = find(tx, Restore, request.ref)
+    node = tx.get(Node, restore.node_id or "")
+    if restore.phase is RestorePhase.COMMITTING and node and node.state is NodeState.DOWN:
+        # The restore's lock would otherwise prevent a recovery on another node.
+        outcomes.abandon(tx, restore, "it went down after the restore had succeeded")
+    elif restore.is_finished or restore.phase is RestorePhase.COMMITTING:
+        result = "failed" if restore.error else "succeeded"
+        raise failed_precondition(f"restore {restore.id} has already {result}")
+    elif restore.phase is not RestorePhase.REVERTING:
+        outcomes.fail(tx, restore, f"canceled by {author_of(tx)}")
+    elif request.force:
+        outcomes.abandon(tx, restore, "the restore was canceled with --force")
+    return find(tx, Restore, restore.id)
+
+
+def _check_source(view: View, part: RestorePart) -> None:
+    """Deny a deployer the backup of a host directory, even if its volume no longer exists."""
+    backup = view.get(Backup, part.backup_id)
+    if backup is not None and find(view, BackupSeries, backup.series_id).is_admin_only:
+        raise denied(
+            f"only admins may read backup {backup.id}, because its volume had a driver or options "
+            "that deployers cannot use"
+        )
+
+
+def _check_request(request: RestoreBackupRequest) -> None:
+    if not request.volume:
+        raise invalid_field("volume", "is required")
+    if sum(map(bool, (request.to, request.preview, request.verify))) > 1:
+        raise invalid_field("to", "specify only one of a new volume, a preview or a verification")
+    if request.backup and request.at_ns is not None:
+        raise invalid_field("backup", "specify either a backup ID or a time, not both")
+    if request.check and not request.verify:
+        raise invalid_field("check", "applies only to a verification")
+    if len(request.check) > CHECK_LIMIT or "\0" in request.check:
+        raise invalid_field("check", f"must be at most {CHECK_LIMIT} characters, without NUL")
+    if request.to and (problem := volume_name_problem(request.to)):
+        raise invalid_field("to", problem)
+
+
+def _find_series(
+    view: View, request: RestoreBackupRequest, user: User | None
+) -> list[BackupSeries]:
+    """Return the series of the requested volume that the caller may read."""
+    series = [row for row in view.all(BackupSeries) if row.volume == request.volume]
+    source = view.named(Volume, request.volume)
+    if request.preview:
+        preview = _get_preview(view, request, user)
+        return [row for row in series if preview.preview and row.stack == preview.preview.stack]
+    if source is not None and user is not None:
+        permissions.check_volume(view, user, source)
+    if source is not None and not request.backup:
+        # Another stack may have used the name for an earlier volume.
+        series = [row for row in series if row.volume_id == source.id or row.stack == source.stack]
+    return [row for row in series if user is None or user.covers(row.stack)]
+
+
+def _get_preview(view: View, request: RestoreBackupRequest, user: User | None) -> Stack:
+    source = find(view, Volume, request.volume)
+    stack = view.named(Stack, f"{source.stack}-{request.preview}")
+    if stack is None or stack.preview is None or stack.preview.stack != source.stack:
+        raise failed_precondition(
+            f"stack {source.stack!r} has no preview {request.preview[:80]!r}; deploy it first"
+        )
+    if user is not None:
+        permissions.check_rows(view, user, (stack,))
+    offer = f"volume:{source.name}{READ_ONLY}"
+    if not is_allowed(offer, find_offers(view, stack.preview)):
+        raise denied(
+            f"stack {source.stack!r} does not offer the data of volume {source.name} to preview "
+            f"{stack.name!r}; add '{offer}' to its 'x-previews.allow', and pass the stack's name "
+            "on the command line when you deploy the preview"
+        )
+    return stack
+
+
+def _create(tx: Transaction, request: RestoreBackupRequest, backup: Backup, id_: str) -> Restore:
+    series, volume = find(tx, BackupSeries, backup.series_id), tx.named(Volume, request.volume)
+    part, node_id = build_part(tx, backup, request.volume, ()), None
+    if request.verify:
+        target, name = RestoreTarget.SCRATCH, f"{series.stack or 'skep'}_verify-{id_}"
+        volume = Volume(id=VolumeId(id_), name=name, stack=series.stack)
+        tx.create(volume)
+    elif request.to or volume is None:
+        target, volume = RestoreTarget.NEW, _create_volume(tx, request, series, id_)
+    else:
+        if request.preview:
+            volume, series = _map_to_preview(tx, _get_preview(tx, request, None), volume, series)
+            part = replace(part, service=series.service)
+        if (copy := _find_lost_copy(tx, volume, series)) is not None:
+            return lost.start_restore(tx, id_, [(copy, backup)])
+        target, node_id = RestoreTarget.EXISTING, _find_node(tx, volume, series, request.node)
+        slots = [(at.service_name, at.slot) for at in volume.locations if at.node_id == node_id]
+        part = build_part(tx, backup, volume.name, slots or [(part.service, part.slot)])
+        partial = volume.partly_restored_on
+        part = replace(part, was_partial=node_id in partial if node_id else bool(partial))
+    restore = Restore(
+        id=id_,
+        target=target,
+        parts=(replace(part, volume=volume.name),),
+        stack=volume.stack,
+        author=author_of(tx),
+        node_id=node_id,
+        check=(request.check or _get_default_check(tx, part)) if request.verify else "",
+        ignore_budget=request.ignore_budget,
+    )
+    tx.create(restore)
+    return restore
+
+
+def _get_default_check(view: View, part: RestorePart) -> str:
+    service = view.named(Service, part.service)
+    return service.spec.backup.verify if service and service.spec.backup else ""
+
+
+def _create_volume(
+    tx: Transaction, request: RestoreBackupRequest, series: BackupSeries, id_: str
+) -> Volume:
+    """Create a volume in the backup's stack, so that no other stack gains access to the data."""
+    name, stack = request.to or request.volume, series.stack
+    if tx.named(Volume, name) is not None or (request.to and VolumeUsers(tx).find(name)):
+        raise already_exists(f"volume {name!r} already exists or is in use; choose another name")
+    user = permissions.limited_user(tx, tx.caller)
+    if user is not None and not user.covers("") and not name.startswith(f"{stack}_"):
+        raise denied(f"{describe_limits(user)}; use a volume name that starts with '{stack}_'")
+    if other := Owners(tx).find_foreign_stack(name, stack, permissions.stack_deployer(stack)):
+        raise failed_precondition(
+            f"the name {name!r} belongs to stack {other!r}; use a name that starts with '{stack}_'"
+        )
+    volume = Volume(id=VolumeId(id_), name=name, stack=stack)
+    source = tx.named(Volume, request.volume)
+    if source.driver == SHARED if source else not series.node_name:
+        volume = replace(volume, driver=SHARED)
+    tx.create(volume)
+    return volume
+
+
+def _map_to_preview(
+    view: View, preview: Stack, source: Volume, series: BackupSeries
+) -> tuple[Volume, BackupSeries]:
+    """Return a preview's counterpart of a volume, and the series as if it belonged to that."""
+
+    def rename(name: str) -> str:
+        return f"{preview.name}_{name.removeprefix(f'{source.stack}_')}"
+
+    def is_counterpart(volume: Volume) -> bool:
+        if source.anonymous is None or volume.anonymous is None:
+            return volume.name == rename(source.name)
+        is_same_service = rename(series.service) in volume.anonymous.services
+        return is_same_service and volume.anonymous.target == source.anonymous.target
+
+    for volume in view.all(Volume):
+        if volume.stack == preview.name and is_counterpart(volume):
+            return volume, replace(series, service=rename(series.service), node_id=None)
+    raise failed_precondition(
+        f"preview {preview.name!r} has no volume that corresponds to {source.name}; wait until the "
+        "service that mounts it has started"
+    )
+
+
+def _find_lost_copy(view: View, volume: Volume, series: BackupSeries) -> lost.StrandedCopy | None:
+    for group in lost.find_groups(view):
+        for copy in group:
+            is_match = count_copies(volume) <= 1 or (series.service, series.slot) in copy.slots
+            if copy.volume.id != volume.id or not is_match:
+                continue
+            if copy.down_node_id is not None:
+                raise failed_precondition(
+                    f"volume {volume.name} is on node {copy.node_name}, which is down; to continue "
+                    f"on another node, run 'skep service recover {copy.slots[0][0]}'"
+                )
+            return copy
+    return None
+
+
+def _find_node(view: View, volume: Volume, series: BackupSeries, ref: str) -> NodeId | None:
+    """Return the node with the copy to replace, or None if all nodes share the volume."""
+    if not volume.locations:
+        if volume.driver or volume.driver_options:
+            return None
+        raise failed_precondition(
+            f"volume {volume.name} is not on any node yet; deploy its service first, or use --to"
+        )
+    places = [at for at in volume.locations if not at.is_read_only] or volume.locations
+    nodes = {at.node_id for at in places}
+    if ref:
+        nodes = {at.node_id for at in volume.locations} & {find(view, Node, ref).id}
+    elif len(nodes) > 1:
+        slot = series.service, series.slot
+        nodes = {at.node_id for at in places if (at.service_name, at.slot) == slot}
+    else:
+        _check_same_replica(view, volume, series)
+    if len(nodes) != 1:
+        raise failed_precondition(
+            f"use --node to select a node that has a copy of volume {volume.name}; see 'skep "
+            "volume ls'",
+            "node",
+        )
+    return nodes.pop()
+
+
+def _check_same_replica(view: View, volume: Volume, series: BackupSeries) -> None:
+    """Raise CallError if a volume's only copy belongs to another replica than a series does."""
+    slots = {at.slot for at in volume.locations if at.service_name == series.service}
+    for other in view.all(BackupSeries) if series.slot not in slots else ():
+        if (other.volume, other.service) == (volume.name, series.service) and other.slot in slots:
+            raise failed_precondition(
+                f"the backup is of {series.service}.{series.slot}, but volume {volume.name} has "
+                f"only the data of another replica; start replica {series.slot} first, select "
+                f"--slot {other.slot}, or use --node to replace that data"
+            )

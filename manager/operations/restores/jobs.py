@@ -1,0 +1,123 @@
+"""Runs the jobs of a restore on its node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from skep.api import codec
+from skep.domain.base import replace
+from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.rows.backups import Backup
+from skep.domain.rows.objects import Revision, Task, revision_id
+from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
+from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.manager.cluster.nodeproxy.volumes import NullStream
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import act_for, is_limited
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.access import repository_for_worker
+from skep.manager.operations.backups.jobs import run_job
+from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core.outcomes import TEXT_LIMIT
+from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.operations.restores.core.steps import JobResult
+from skep.manager.workloads.resources.core.find import find
+from skep.restic.errors import Failure
+
+if TYPE_CHECKING:
+    from skep.manager.cluster.nodeproxy.exec import ExecProxy
+
+# A check that hangs must not keep its scratch volume forever.
+CHECK_LIMIT_S = 6 * 3600.0
+
+_ACTIONS = {
+    RestorePhase.STAGING: BackupAction.STAGE,
+    RestorePhase.SWAPPING: BackupAction.SWAP,
+    RestorePhase.LOADING: BackupAction.LOAD_DUMP,
+    RestorePhase.COMMITTING: BackupAction.COMMIT,
+    RestorePhase.REVERTING: BackupAction.REVERT,
+}
+
+
+async def run_current_job(execs: ExecProxy, restore: Restore) -> JobResult:
+    """Run the job of a restore's current phase and part."""
+    assert restore.node_id is not None, restore.id
+    try:
+        if restore.phase is RestorePhase.CHECKING:
+            return await _run_check(execs, restore)
+        result = await run_job(execs, restore.node_id, _build_job(execs.store.tables, restore))
+    except CallError as error:
+        return JobResult(
+            error=error.message or "the job failed",
+            is_interrupted=error.code in (Code.UNAVAILABLE, Code.UNKNOWN),
+            is_damaged=error.details.get("failure") == Failure.DAMAGED.value,
+        )
+    path = result.kept_path
+    return JobResult(output=path and f"the node's earlier files were moved to {path}\n")
+
+
+def _build_job(view: View, restore: Restore) -> BackupJob:
+    part, action = restore.parts[restore.part_index], _ACTIONS[restore.phase]
+    volume = get_volume(view, part)
+    is_new_copy = restore.target in (RestoreTarget.LOST, RestoreTarget.NEW)
+    job = BackupJob(
+        action=action,
+        operation_id=restore.id,
+        volume=volume.name,
+        driver=volume.driver,
+        driver_options=volume.driver_options,
+        engine=part.engine,
+        is_confined=is_limited(act_for(Transaction(view, 0), restore.author)),
+        keep_previous=is_new_copy or bool(restore.unconfirmed),
+    )
+    if action is (BackupAction.LOAD_DUMP if part.is_dump else BackupAction.STAGE):
+        backup = find(view, Backup, part.backup_id)
+        repository = repository_for_worker(view, backup.repository)
+        job = replace(job, repository=repository, snapshot_id=backup.snapshot_id)
+    if action is BackupAction.LOAD_DUMP:
+        task, is_confined = _get_task(view, restore)
+        job = replace(job, task_id=task.id, command=restore.load_command, is_confined=is_confined)
+    return job
+
+
+def _get_task(view: View, restore: Restore) -> tuple[Task, bool]:
+    """Return the task of the current run, and whether it has only a deployer's permissions."""
+    task = runs.get_task(view, restore)
+    if task is None:
+        raise failed_precondition("the temporary task was removed")
+    return task, find(view, Revision, revision_id(task.service_id, task.revision)).is_confined
+
+
+async def _run_check(execs: ExecProxy, restore: Restore) -> JobResult:
+    task, is_confined = _get_task(execs.store.tables, restore)
+    sessions, stream = execs.leader.dispatcher, _OutputTail()
+    if sessions is None or task.node_id is None:
+        raise CallError(Code.UNAVAILABLE, "this manager is not the leader")
+    request = ExecStreamRequest(
+        stream_id=execs.env.ids.new_id(),
+        task_id=task.id,
+        spec=ExecSpec(argv=("/bin/sh", "-ec", restore.check)),
+        is_confined=is_confined,
+    )
+    try:
+        execution = execs.run_on_node(stream, task.node_id, request, sessions)
+        await execs.env.clock.within(CHECK_LIMIT_S, execution)
+        error = "" if stream.exit_code == 0 else f"the check exited with code {stream.exit_code}"
+    except TimeoutError:
+        error = f"the check did not finish within {CHECK_LIMIT_S / 3600:g} hours"
+    except (Rejected, StreamBroken):
+        error = "lost connection to the node during the check"
+    return JobResult(error=error, output=stream.tail.decode(errors="replace"))
+
+
+class _OutputTail(NullStream):
+    """Takes the place of an exec client, and retains the end of the output."""
+
+    tail = b""
+    exit_code: int | None = None
+
+    async def send(self, frame: bytes) -> None:
+        output = codec.decode(ExecOutput, frame)
+        self.tail, self.exit_code = (self.tail + output.data)[-TEXT_LIMIT:], output.exit_code

@@ -1,0 +1,1 @@
+"""The pipeline from a service to its running tasks and their endpoints."""

@@ -1,0 +1,453 @@
+"""The dispatcher, which is the leader's side of all worker sessions and detects lost nodes.
+
+A dispatcher runs for one term. Its in-memory state (sessions, the last activity of each node, and
+the versions that netproxies have applied) is rebuilt when workers and managers connect to the next
+leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from skep.api import codec
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId
+from skep.domain.identity import current_caller
+from skep.domain.messages.livemetrics import (
+    MetricsRequest,
+    MetricsResponse,
+)
+from skep.domain.messages.managers import CopyVerdict, ManagerReport, NetproxyProgress
+from skep.domain.messages.paths import PathRequest, PathResponse
+from skep.domain.messages.session import (
+    SESSION_FORMAT,
+    ImageRequest,
+    ImageResponse,
+    LeaderMessage,
+    ManagerAddresses,
+    RegisterRequest,
+    RegisterResponse,
+    WorkerMessage,
+)
+from skep.domain.rows.authority import Authority
+from skep.domain.rows.images import Image
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Object, Registry, Service, Task
+from skep.domain.rows.pool import POOL_ID, StoragePool
+from skep.domain.rows.problems import Problem
+from skep.errors import CallError, Code, Retryable, StreamBroken
+from skep.manager.database.rpc.handshake import receive_handshake
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.admission import Admission
+from skep.manager.orchestration.dispatcher.core.assignments import affects_worker
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.orchestration.dispatcher.core.duplicates import NetproxyDuplicates
+from skep.manager.orchestration.dispatcher.core.heartbeats import heartbeat_secret
+from skep.manager.orchestration.dispatcher.core.liveness import (
+    PERIOD_S,
+    SUSPICIOUS_S,
+    return_within_s,
+)
+from skep.manager.orchestration.dispatcher.core.nodes import (
+    ManagerRow,
+    changes_members,
+    directive_for,
+    nodes_with_new_directive,
+    record_managers,
+    record_volume_deletion,
+)
+from skep.manager.orchestration.dispatcher.datagrams import HeartbeatServer
+from skep.manager.orchestration.dispatcher.datapaths import PathHealth
+from skep.manager.orchestration.dispatcher.draining import DrainCoordinator
+from skep.manager.orchestration.dispatcher.nodestates import NodeStates, try_write
+from skep.manager.orchestration.dispatcher.reports import Reports
+from skep.manager.orchestration.dispatcher.session import (
+    SESSIONS_PER_ITERATION,
+    Session,
+    SessionHooks,
+)
+from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
+from skep.manager.orchestration.identity.core.joining import record_bootstrap_worker
+from skep.manager.orchestration.mesh import list_manager_addresses
+from skep.manager.orchestration.services.revisions import affects_stopping
+from skep.runtime.actor import Actor, Mailbox
+from skep.runtime.env import Env, SendReply, Stream, Timer
+
+log = logging.getLogger(__name__)
+
+# How often to check for unresponsive nodes and drained tasks.
+TICK_S = 0.5
+# If a tick is later than this, the leader was too busy to receive heartbeats.
+PAUSE_THRESHOLD_S = 0.5
+# The kinds of rows that affect sessions.
+_WATCHED_KINDS = (Authority, Image, Node, Registry, Service, StoragePool, Task)
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """Message that triggers the periodic check for unresponsive nodes."""
+
+
+class Dispatcher(Actor[Tick]):
+    """Actor that manages sessions, liveness and draining for one term.
+
+    `on_scheduled_s` is called with the seconds that each task took from creation to running. If
+    `accept_datagrams` is true, workers may send their heartbeats as datagrams, which are passed to
+    `receive_datagram`.
+    """
+
+    def __init__(  # noqa: PLR0913 - only one caller
+        self,
+        env: Env,
+        mailbox: Mailbox[Tick],
+        *,
+        store: Store,
+        term: int,
+        feed: EndpointFeed,
+        cluster_id: ClusterId,
+        me: NodeId,
+        managers: tuple[ManagerRow, ...],
+        on_scheduled_s: Callable[[float], None] = lambda seconds: None,
+        accept_datagrams: bool = False,
+    ) -> None:
+        super().__init__(env, mailbox)
+        self._store = store
+        self._term = term
+        self._cluster_id = cluster_id
+        self._node_id = me
+        self._managers = managers
+        self._recorded: tuple[ManagerRow, ...] | None = None
+        self._reports = Reports(store, term, on_scheduled_s)
+        self._nodes = NodeStates(env, store, term, lambda node_id: self._sessions.get(node_id))
+        self._takes_datagrams = accept_datagrams
+        self._datagrams: HeartbeatServer | None = None
+        self._draining = DrainCoordinator(env.now, store, feed)
+        self.paths = PathHealth(env, store, term, feed)
+        self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
+        self._sessions: dict[NodeId, Session] = {}
+        self._send_semaphore = asyncio.Semaphore(SESSIONS_PER_ITERATION)
+        self._timer: Timer | None = None
+        self._tick_at = 0.0
+        self._unsubscribe: Callable[[], object] = lambda: None
+
+    # ------------------------------------------------------------------------- lifecycle
+
+    async def started(self) -> None:
+        """Record the managers, and start a full grace period for every node."""
+        self._unsubscribe = self._store.subscribe(self._changed, _WATCHED_KINDS)
+        self._draining.nodes_changed()
+        await try_write("managers", self._record_managers())
+        secret = heartbeat_secret(self._store.tables)
+        if self._takes_datagrams and secret is not None:
+            self._datagrams = self._heartbeat_server(secret)
+        for node in self._store.tables.all(Node):
+            self._nodes.track(node)
+            self.paths.node_changed(node)
+        self._set_timer()
+
+    def _heartbeat_server(self, secret: bytes) -> HeartbeatServer:
+        active = partial(self._mark_active, in_session=True)
+        return HeartbeatServer(self.env, secret, self._nodes.liveness, self.session_of, active)
+
+    async def stopped(self) -> None:
+        """Close all sessions, so that the workers connect to the next leader."""
+        self._unsubscribe()
+        if self._timer is not None:
+            self._timer.cancel()
+        for session in tuple(self._sessions.values()):
+            session.end(CallError(Code.UNAVAILABLE, "this manager is no longer the leader"))
+
+    @property
+    def session_count(self) -> int:
+        """The number of connected workers."""
+        return len(self._sessions)
+
+    async def handle(self, message: Tick) -> None:
+        """Apply time-based state transitions."""
+        self._nodes.manager_active(self._node_id)
+        await self._nodes.record_all()
+        if self._recorded != self._managers:
+            await try_write("managers", self._record_managers())
+        self._drain()
+        await self.paths.update(self.suspicious_nodes)
+
+    def _set_timer(self) -> None:
+        self._timer = self.env.clock.call_at(self.env.now() + TICK_S, self._tick)
+        self._tick_at = self.env.now() + TICK_S
+
+    def _tick(self) -> None:
+        late_s = self.env.now() - self._tick_at
+        if late_s > PAUSE_THRESHOLD_S:
+            log.warning("this manager was too busy to receive heartbeats for %.1f s", late_s)
+            self._nodes.liveness.paused(late_s)
+        self._set_timer()
+        if not len(self.mailbox):
+            self.mailbox.send(Tick())
+
+    # --------------------------------------------------------------------- manager reports
+
+    async def manager_reported(self, report: ManagerReport) -> CopyVerdict:
+        """Process a manager's status report, and return the duplicate netproxy verdict."""
+        verdict = self.netproxies_reported(report.node_id, report.netproxies)
+        self._nodes.manager_active(report.node_id)
+        await self._nodes.record(report.node_id)
+        return verdict
+
+    def netproxies_reported(
+        self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]
+    ) -> CopyVerdict:
+        """Process the progress of the netproxies connected to one manager.
+
+        Returns:
+            How managers should treat duplicate netproxies.
+        """
+        self._draining.reported(manager_id, netproxies)
+        self.paths.reported(manager_id, netproxies)
+        self._drain()
+        return self._netproxies.reported(self.env.now(), manager_id, netproxies)
+
+    def _drain(self) -> None:
+        """Wake sessions with draining tasks, so that they can report completed drains."""
+        for session in self._sessions.values():
+            if session.is_draining:
+                session.changed()
+
+    def managers_changed(self, managers: tuple[ManagerRow, ...]) -> None:
+        """Set the current managers.
+
+        Workers are notified immediately, and node rows are updated on the next tick.
+        """
+        if managers == self._managers:
+            return
+        self._managers = managers
+        for session in self._sessions.values():
+            self._send_managers(session)
+
+    def _send_managers(self, session: Session, known_addresses: tuple[str, ...] = ()) -> None:
+        managers = ((manager.node_id, manager.control_address) for manager in self._managers)
+        addresses = list_manager_addresses(self._store.tables, session.node_id, managers)
+        if addresses != known_addresses:
+            session.send(LeaderMessage(managers=ManagerAddresses(addresses=addresses)))
+
+    def _send_directive(self, node_id: NodeId) -> None:
+        """Send a node its directive (such as its role and CA serial), if it has one."""
+        if (directive := directive_for(self._store.tables, node_id)) is not None:
+            self.send(node_id, LeaderMessage(directive=directive))
+
+    def _send_members(self, changes: list[Change]) -> None:
+        """Send the updated list of cluster nodes to the storage nodes, if it has changed."""
+        pool = self._store.tables.get(StoragePool, POOL_ID)
+        if pool is not None and changes_members(changes):
+            for brick in pool.bricks:
+                self._send_directive(brick.node_id)
+
+    async def _record_managers(self) -> None:
+        def write(tx: Transaction) -> tuple[ManagerRow, ...]:
+            # Read the managers now, because one may have been removed since the transaction was
+            # requested.
+            record_managers(tx, self._managers)
+            return self._managers
+
+        self._recorded = await self._store.update(write, term=self._term)
+
+    # ----------------------------------------------------------------------------- sessions
+
+    async def serve(self, stream: Stream) -> None:
+        """Serve one worker until it disconnects."""
+        request = await self._receive_registration(stream)
+        node_id, now = request.node_id, self.env.now()
+        old = self._sessions.get(node_id)
+        is_live = old is not None and now - old.active_at < SUSPICIOUS_S
+        # A rejected node does not count as active, since it gets no tasks and reports nothing.
+        checked = await self._admission.check(request, is_live=is_live)
+        session_id = SessionId(self.env.ids.new_id())
+        # Do this before the write, so that a slow write does not make the node look unresponsive.
+        self._mark_active(node_id)
+        caller = current_caller.get()
+
+        def write(tx: Transaction) -> None:
+            self._admission.admit(tx, request, checked)
+            record_bootstrap_worker(tx, caller)
+
+        await self._store.update(write, term=self._term)
+        if self._datagrams is not None:
+            self._datagrams.registered(node_id)
+        hooks = SessionHooks(
+            active=lambda: self._mark_active(node_id, in_session=True),
+            store=lambda batch: self._reports.commit(node_id, session_id, batch),
+            volume_deleted=lambda deleted: self._store.update(
+                partial(record_volume_deletion, node_id=node_id, deleted=deleted), term=self._term
+            ),
+            pending_assignments=lambda sent, has_new_policies: sent.update(
+                self._store.tables.tasks_of_node(node_id),
+                Dependencies(self._store.tables),
+                has_new_policies=has_new_policies,
+            ),
+            drained=lambda task_ids: self._draining.drained(node_id, task_ids),
+            semaphore=self._send_semaphore,
+        )
+        session = Session(self.env, node_id, session_id, stream, hooks, active_at=self.env.now())
+        old = self._sessions.get(node_id)
+        if old is not None:
+            old.end(CallError(Code.ABORTED, "replaced by a newer session from this node"))
+        self._sessions[node_id] = session
+        log.info("node=%s session=%s opened", node_id, session_id)
+        try:
+            response = self._registered(node_id, session_id)
+            await stream.send(codec.encode(LeaderMessage(registered=response)))
+            self._send_managers(session, request.managers)
+            self._send_directive(node_id)
+            session.changed()
+            await session.run()
+        except StreamBroken as error:
+            log.info("node=%s session=%s failed why=%s", node_id, session_id, error)
+        finally:
+            if self._sessions.get(node_id) is session:
+                del self._sessions[node_id]
+            if self._datagrams is not None:
+                self._datagrams.heartbeats.close(session_id)
+            log.info("node=%s session=%s closed", node_id, session_id)
+
+    def _registered(self, node_id: NodeId, session_id: SessionId) -> RegisterResponse:
+        key = self._datagrams.heartbeats.key(session_id, node_id) if self._datagrams else b""
+        workers = self._store.tables.count(Node)
+        return RegisterResponse(
+            format=SESSION_FORMAT,
+            session_id=session_id,
+            term=self._term,
+            heartbeat_period_ns=int(PERIOD_S * SECOND_NS),
+            heartbeat_key=key,
+            return_within_ns=int(return_within_s(workers) * SECOND_NS),
+        )
+
+    async def _receive_registration(self, stream: Stream) -> RegisterRequest:
+        request = await receive_handshake(
+            self.env,
+            stream,
+            lambda frame: codec.decode(WorkerMessage, frame).register,
+            SESSION_FORMAT,
+            self._cluster_id,
+        )
+        if request.highest_term > self._term:
+            raise CallError(
+                Code.UNAVAILABLE,
+                f"stale term {self._term}: the worker has seen term {request.highest_term}",
+            )
+        return request
+
+    def session_of(self, node_id: NodeId) -> SessionId | None:
+        """Return the ID of a node's session, or None if the node is not connected."""
+        session = self._sessions.get(node_id)
+        return None if session is None else session.session_id
+
+    def send(self, node_id: NodeId, message: LeaderMessage) -> None:
+        """Send a message to a node, or drop it if the node is not connected."""
+        if (session := self._sessions.get(node_id)) is not None:
+            session.send(message)
+
+    async def query_image(self, node_id: NodeId, request: ImageRequest) -> ImageResponse:
+        """Query an image registry through a node.
+
+        The node may never respond, so the caller must set a deadline.
+
+        Raises:
+            Retryable: The node is not connected, or its session closes before it responds.
+        """
+        return await self._connected(node_id).query_image(request)
+
+    async def query_paths(self, node_id: NodeId, request: PathRequest) -> PathResponse:
+        """Probe a node for host paths, with the same conditions as `query_image`."""
+        return await self._connected(node_id).query_paths(request)
+
+    async def query_metrics(self, node_id: NodeId, request: MetricsRequest) -> MetricsResponse:
+        """Poll a node's counters, with the same conditions as `query_image`."""
+        return await self._connected(node_id).query_metrics(request)
+
+    def _connected(self, node_id: NodeId) -> Session:
+        if (session := self._sessions.get(node_id)) is None:
+            raise Retryable(f"node {node_id} is not connected")
+        return session
+
+    def receive_datagram(self, data: bytes, respond: SendReply) -> None:
+        """Process a datagram that may be a worker's heartbeat."""
+        if self._datagrams is not None:
+            self._datagrams.receive(data, respond)
+
+    def _mark_active(self, node_id: NodeId, *, in_session: bool = False) -> None:
+        """Record activity from a node. `in_session` means that it came from the current session."""
+        now = self.env.now()
+        if in_session:
+            self._admission.rivals.session_active(now, node_id)
+        session = self._sessions.get(node_id)
+        if session is not None:
+            session.active_at = now
+            if in_session and self._datagrams is not None:
+                self._datagrams.heartbeats.session_active(node_id, session.session_id)
+        self._nodes.liveness.active(now, node_id)
+        node = self._store.tables.get(Node, node_id)
+        if node is not None and node.is_changing_machine and session is not None:
+            session.end(CallError(Code.ABORTED, "this node has been taken over by another machine"))
+        if node is not None and not node.is_responsive:
+            self.env.spawn(f"node-up/{node_id}", self._nodes.record(node_id))
+
+    def suspicious_nodes(self) -> frozenset[NodeId]:
+        """Return the nodes that have missed a heartbeat and may be lost."""
+        return frozenset(self._nodes.liveness.suspicious(self.env.now()))
+
+    def silent_ns(self, task: Task) -> int | None:
+        """Return the time since a task's node was last active, or None if its status may be stale.
+
+        A status is current once the node has reported the task in its open session.
+        """
+        session = self._sessions.get(task.node_id or NodeId(""))
+        if session is None or not session.has_reported(task):
+            return None
+        return int((self.env.now() - session.active_at) * SECOND_NS)
+
+    def is_applied_everywhere(self, service_id: ServiceId) -> bool:
+        return self._draining.is_applied_everywhere(service_id)
+
+    def ingress_problems(self, service_name: str) -> tuple[Problem, ...]:
+        return self._draining.ingress_problems(service_name)
+
+    # ------------------------------------------------------------------------------- changes
+
+    def _changed(self, changes: list[Change]) -> None:
+        for changed_id in nodes_with_new_directive(changes, self._sessions):
+            self._send_directive(changed_id)
+        self._send_members(changes)
+        for change in changes:
+            match change.row:
+                case Task(node_id=node_id) as task if node_id in self._sessions:
+                    if affects_worker(task, change.old):
+                        self._sessions[node_id].changed()
+                case Service() as service if isinstance(change.old, Service) and affects_stopping(
+                    change.old, service
+                ):
+                    for task in self._store.tables.tasks_of_service(service.id):
+                        if task.node_id in self._sessions:
+                            self._sessions[task.node_id].changed(has_new_policies=True)
+                case Node() as node:
+                    self._node_changed(node, change.old)
+                case Registry():
+                    # A task may be waiting for these credentials.
+                    for session in self._sessions.values():
+                        session.changed()
+
+    def _node_changed(self, node: Node, old: Object | None) -> None:
+        self._draining.nodes_changed()
+        self.paths.node_changed(node, is_removed=old is node)
+        if old is None:
+            self._nodes.track(node)
+        elif old is not node:
+            self._nodes.changed(node)
+        else:
+            self._nodes.forget(node.id)
+            if node.id in self._sessions:
+                error = CallError(Code.PERMISSION_DENIED, "this node was removed from the cluster")
+                self._sessions[node.id].end(error)

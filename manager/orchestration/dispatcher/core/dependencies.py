@@ -1,0 +1,102 @@
+"""Reads assignments and their dependencies (configs, secrets, credentials) from the store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from skep.domain.base import ServiceId, replace
+from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
+from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service, Task, revision_id
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.imagename import select_credentials
+from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
+from skep.manager.orchestration.volumes.host_paths import host_paths_of
+
+
+@dataclass
+class Dependencies:
+    """Reader for assignments and their dependencies in a view of the store.
+
+    Methods return None for deleted objects. Assignments are cached, so an instance must not be used
+    after the view changes.
+    """
+
+    view: View
+    _by_revision: dict[tuple[ServiceId, int], Assignment | None] = field(default_factory=dict)
+
+    def assignment(self, task: Task) -> Assignment | None:
+        """Return a task's assignment: its revision's spec with the latest stop policy."""
+        key = task.service_id, task.revision
+        if key not in self._by_revision:
+            self._by_revision[key] = self._read_assignment(task)
+        cached = self._by_revision[key]
+        return None if cached is None else replace(cached, task=task)
+
+    def _read_assignment(self, task: Task) -> Assignment | None:
+        revision = self.view.get(Revision, revision_id(task.service_id, task.revision))
+        if revision is None:
+            return None
+        service = self.view.get(Service, task.service_id)
+        # Reuse the spec object if nothing differs, because its encoding is cached.
+        spec, policy = revision.spec, self.stop_policy(task)
+        # Use the ports from the spec until the allocator has assigned them.
+        ports = service.ports if service is not None else None
+        if ports is not None and ports != spec.ports:
+            spec = replace(spec, ports=ports)
+        scaling = None if service is None else service.spec.autoscale
+        if scaling != spec.autoscale:
+            # It changes without new tasks, and determines how often a starting task is checked.
+            spec = replace(spec, autoscale=scaling and replace(scaling, queue=None))
+        if policy is not None and policy != stop_policy(spec.task.run):
+            run = with_stop_policy(spec.task.run, policy)
+            spec = replace(spec, task=replace(spec.task, run=run))
+        name = stack_name(self.view, service)
+        stack = self.view.named(Stack, name) if name else None
+        is_preview = stack is not None and stack.preview is not None
+        is_confined = is_preview or revision.is_confined
+        if spec.task.run.pre_stop != revision.spec.task.run.pre_stop:
+            # These hooks are updated without replacing tasks, so they may have a different author.
+            latest = latest_revision(self.view, task.service_id, task.revision)
+            is_confined |= latest is not None and latest.is_confined
+        host_paths = tuple(
+            replace(row, nodes=(), may_create=row.may_create and not is_confined)
+            for row in host_paths_of(self.view, service, (spec,))
+        )
+        return Assignment(
+            host_paths=host_paths,
+            task=task,
+            spec=spec,
+            stack=name,
+            is_preview=is_preview,
+            is_confined=is_confined,
+            staggers_kills=not spec.mode.is_job,
+        )
+
+    def stop_policy(self, task: Task) -> StopPolicy | None:
+        """Return a task's stop policy from the service's latest spec."""
+        spec = spec_of(self.view, task.service_id, task.revision)
+        return None if spec is None else stop_policy(spec.task.run)
+
+    def file(self, kind: FileKind, id_: str) -> FileDependency | None:
+        """Return the config or secret with this ID."""
+        is_config = kind is FileKind.CONFIG
+        row = self.view.get(Config, id_) if is_config else self.view.get(Secret, id_)
+        if row is None:
+            return None
+        return FileDependency(
+            id=row.id,
+            name=row.name,
+            kind=kind,
+            data=row.spec.data,
+            is_template=row.spec.is_template,
+        )
+
+    def login(self, server: str, stack: str) -> RegistryCredentials | None:
+        """Return the credentials that a stack uses for a registry."""
+        name = select_credentials((row.name for row in self.view.all(Registry)), server, stack)
+        row = None if name is None else self.view.named(Registry, name)
+        if row is None:
+            return None
+        return RegistryCredentials(server=row.name, username=row.username, password=row.password)

@@ -1,0 +1,138 @@
+"""Projects a service and its tasks onto the endpoints that netproxies receive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Set
+from dataclasses import dataclass
+
+from skep.domain.base import NodeId, replace
+from skep.domain.members import find_leader
+from skep.domain.messages.endpoints import (
+    Endpoint,
+    NetworkAttachment,
+    ServiceEndpoints,
+    is_placed,
+    is_serving,
+)
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.routing import routing_of
+from skep.domain.spec.service import DOCKER
+from skep.manager.orchestration.endpoints.core.canary import divide_traffic
+from skep.manager.orchestration.endpoints.core.name_ranks import is_member, rank_tasks
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServiceContext:
+    """What the projection of a service needs from other rows."""
+
+    stack: str = ""
+    """Name of the service's stack."""
+    hostname_of: Callable[[Task], str] = lambda task: ""
+    """Returns the container hostname of a task."""
+    down_nodes: Set[NodeId] = frozenset()
+
+
+def project_service(
+    service: Service,
+    tasks: Iterable[Task],
+    networks: Iterable[NetworkAttachment],
+    context: ServiceContext | None = None,
+) -> ServiceEndpoints | None:
+    """Return the endpoints of a service on the given networks.
+
+    Returns:
+        None if the service has no ports, networks or routes, or if it is being removed and has no
+            attached tasks left.
+    """
+    context = context or ServiceContext()
+    on_networks, routing = tuple(networks), routing_of(service.spec)
+    if not (service.is_removing or service.ports or on_networks or routing.labels):
+        return None
+    placed = sorted((t for t in tasks if is_placed(t)), key=lambda t: t.id)
+    budget = service.spec.disruption_budget
+    group = "" if budget is None else budget.group
+    if service.is_removing:
+        others = tuple(_project_others(service, placed, context))
+        if not others:
+            return None
+        return ServiceEndpoints(
+            service_id=service.id,
+            name=service.name,
+            others=others,
+            stack=context.stack,
+            is_removing=True,
+            budget_group=group,
+        )
+    withheld, split = divide_traffic(service, placed, is_routed=bool(routing.ports))
+    unnamed: tuple[Endpoint, ...] = ()
+    if withheld:
+        # Without a name rank, a task is reachable only at its own address.
+        unnamed = tuple(_endpoint(t) for t in placed if t.id in withheld and t.attachments)
+        placed = [task for task in placed if task.id not in withheld]
+    others = tuple(_project_others(service, (t for t in placed if not is_serving(t)), context))
+    # A task that was told to stop is not marked as lost when its node goes down.
+    leader = find_leader(t for t in placed if t.node_id not in context.down_nodes)
+    return ServiceEndpoints(
+        service_id=service.id,
+        name=service.name,
+        ports=service.ports or (),
+        endpoints=tuple(_endpoint(t, context.hostname_of(t)) for t in placed if is_serving(t)),
+        endpoint_mode=service.spec.endpoint_mode,
+        exposed=service.spec.exposed,
+        networks=on_networks,
+        vips=service.vips,
+        others=others + unnamed,
+        split=split,
+        router_labels=routing.labels,
+        routed=routing.ports,
+        stack=context.stack,
+        created_at_ns=service.created_at_ns if routing.labels else 0,
+        claims=service.claims,
+        leader_id=None if leader is None else leader.id,
+        is_job=service.spec.mode.is_job,
+        budget_group=group,
+    )
+
+
+def _project_others(
+    service: Service, tasks: Iterable[Task], context: ServiceContext
+) -> Iterator[Endpoint]:
+    """Yield the endpoints of tasks that do not serve traffic."""
+    attached = [task for task in tasks if task.attachments]
+    lost = {t.id for t in attached if t.lost_at_ns is not None or t.node_id in context.down_nodes}
+    ranks = rank_tasks(attached, lost)
+    is_stack_container = bool(service.stack_id) and service.spec.task.engine == DOCKER
+    for task in attached:
+        if task.origin is not None:
+            # A one-off run has the hostname of the slot that it stands in for.
+            yield _endpoint(task)
+            continue
+        yield replace(
+            _endpoint(task, context.hostname_of(task)),
+            is_starting=is_stack_container and not service.is_removing and _is_starting(task),
+            name_rank=ranks[task.id],
+            is_dormant=task.id in lost or not is_member(task),
+        )
+
+
+def _endpoint(task: Task, hostname: str = "") -> Endpoint:
+    assert task.node_id is not None
+    return Endpoint(
+        task_id=task.id,
+        node_id=task.node_id,
+        address=task.address,
+        attachments=task.attachments,
+        name=task.name,
+        hostname=hostname,
+    )
+
+
+def _is_starting(task: Task) -> bool:
+    return (
+        task.desired_state is DesiredState.RUNNING
+        and task.status.state is TaskState.STARTING
+        # A readiness check is an explicit request to get no traffic until it passes.
+        and task.status.is_ready
+        and task.lost_at_ns is None
+    )

@@ -1,0 +1,404 @@
+"""The orchestrator and the reaper.
+
+The orchestrator creates, replaces and stops tasks until each service matches its spec. The reaper
+deletes rows that are no longer needed. Both run on the leader and reconcile service by service. In
+each pass, the orchestrator reads a snapshot, computes a plan with `core/reconcile` or `core/jobs`,
+and writes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Hashable
+from contextlib import nullcontext
+
+from skep.domain.base import ServiceId, replace
+from skep.domain.messages.control import WatchAction
+from skep.domain.rows.backups import BackupSettings
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
+from skep.domain.rows.updates import UpdateState
+from skep.manager.database.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
+from skep.manager.database.store.core.authors import act_for, audit_deferred
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.orchestrator.core import downgrades
+from skep.manager.orchestration.orchestrator.core.holds import end_released_holds
+from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
+from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
+from skep.manager.orchestration.orchestrator.core.plan import Plan
+from skep.manager.orchestration.orchestrator.core.reaper import reapable_tasks, watched_crashes
+from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
+from skep.manager.orchestration.orchestrator.core.slots import is_progressing
+from skep.manager.orchestration.orchestrator.core.snapshot import (
+    SilentNs,
+    Snapshot,
+    base_task_revision,
+    never_silent,
+    read_snapshot,
+)
+from skep.manager.orchestration.orchestrator.core.storage import (
+    may_have_unrecorded_storage,
+    record_storage,
+)
+from skep.manager.orchestration.services import canary, failed_images
+from skep.manager.orchestration.services.revisions import (
+    find_rollback_blocker,
+    latest_revision,
+    roll_back,
+    rollback_target,
+    spec_of,
+)
+from skep.manager.orchestration.volumes.member_data import record_writer
+from skep.runtime.actor import Mailbox
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+# Number of revisions retained as a service's history, in addition to those that tasks use.
+REVISION_HISTORY_LIMIT = 10
+# A lost node affects every service that it ran. With one command per service, a large cluster could
+# lose nodes faster than their tasks are replaced.
+CONCURRENT_SERVICES = 8
+# Plans with more decisions are written one at a time, because a command must be able to hold the
+# node assignments and addresses of all its new tasks.
+SMALL_PLAN = 10
+
+
+class ServiceReconciler(Reconciler):
+    """Base class for reconcilers that are keyed by service ID."""
+
+    kinds = frozenset((Service, Task, Node))
+    max_concurrent_keys = CONCURRENT_SERVICES
+
+    def all_keys(self) -> tuple[Hashable, ...]:
+        """Return the IDs of all services, including removed services that still have tasks."""
+        ids = dict.fromkeys(service.id for service in self.store.tables.all(Service))
+        ids.update(dict.fromkeys(self.store.tables.services_with_tasks()))
+        return tuple(ids)
+
+    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+        """Return the changed row's service ID, or for a node, the IDs of its services."""
+        # This runs for every change to the store, and `match` would be several times slower.
+        row = change.row
+        if type(row) is Task:
+            return (row.service_id,)
+        if type(row) is Service:
+            return (row.id,)
+        if type(row) is Node and _affects_placement(change):
+            tasks = self.store.tables.tasks_of_node(row.id)
+            return tuple(dict.fromkeys(task.service_id for task in tasks))
+        return ()
+
+
+class Orchestrator(ServiceReconciler):
+    """Reconciler that keeps services in their desired state and starts due job runs."""
+
+    kinds = ServiceReconciler.kinds | {BackupSettings}
+
+    def __init__(
+        self,
+        env: Env,
+        mailbox: Mailbox[Hashable],
+        store: Store,
+        term: int,
+        silent_ns: SilentNs = never_silent,
+    ) -> None:
+        super().__init__(env, mailbox, store, term)
+        self._silent_ns = silent_ns
+        # Starting thousands of tasks must not trigger thousands of passes over their services.
+        self._settled: set[ServiceId] = set()
+        # Plans that are about to be written, with the snapshots that they were computed from.
+        self._planned: dict[ServiceId, tuple[Snapshot, Plan]] = {}
+        self._serial_lock = asyncio.Lock()
+
+    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+        """Return the services that a change affects.
+
+        Settled services are skipped when their tasks are only being created or making normal
+        progress. All global services are included when a node is added or changed, since they may
+        need a task on it.
+        """
+        row, old = change.row, change.old
+        if (
+            type(row) is Task
+            and row.service_id in self._settled
+            and change.action is not WatchAction.REMOVE
+            and is_progressing(row)
+            and (type(old) is not Task or is_progressing(old))
+            and not (row.status.volumes and _has_new_volumes(old, row))
+        ):
+            return ()
+        if type(row) is BackupSettings:
+            return tuple(job.id for job in self.store.tables.all(Service) if job.spec.schedule)
+        keys = super().keys_for(change)
+        if type(row) is not Node or not _affects_placement(change):
+            return keys
+        services = self.store.tables.all(Service)
+        return (*keys, *(row.id for row in services if not row.spec.mode.is_counted))
+
+    async def reconcile(self, key: Hashable) -> None:
+        """Move one service toward its desired state."""
+        service_id = ServiceId(str(key))
+        self._settled.discard(service_id)
+        snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
+        if snapshot is not None and may_have_unrecorded_storage(snapshot.service, snapshot.tasks):
+            new_id = self.env.ids.new_id
+            await self.update_if_due(lambda tx: record_storage(tx, service_id, new_id))
+            snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
+        plan = self._plan(snapshot)
+        if snapshot is not None and not plan.is_empty:
+            self._planned[service_id] = snapshot, plan
+            # An update stops a task only if its replacement fits, and a concurrent update could
+            # take that capacity.
+            needs_lock = len(plan.decisions) > SMALL_PLAN or _is_updating(
+                self.store.tables.get(Service, service_id)
+            )
+            async with self._serial_lock if needs_lock else nullcontext():
+                plan = await self._apply_plan(key, service_id)
+            notes = [note for decision in plan.first(CHANGES_LIMIT) for note in decision.notes]
+            log_first(log, notes, len(notes))
+            if plan.budget_wait:
+                log.info("service=%s to=waiting why=%s", service_id, plan.budget_wait)
+            if plan.rollback_reason is not None:
+                log.info("service=%s to=rollback why=%s", service_id, plan.rollback_reason)
+            elif plan.update is not None:
+                status = plan.update
+                log.info(
+                    "service=%s update=%s failed=%d why=%s",
+                    service_id,
+                    status.state.value,
+                    len(status.failed_slots),
+                    status.message,
+                )
+        elif plan.is_settled:
+            self._settled.add(service_id)
+        if plan.recheck_at_ns is not None:
+            self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
+
+    async def _apply_plan(self, key: Hashable, service_id: ServiceId) -> Plan:
+        """Write the latest plan.
+
+        If the service is then settled, the write does not trigger another pass.
+        """
+        self._settled.add(service_id)
+        try:
+            plan = await self.store.update(lambda tx: self._write(tx, service_id), term=self.term)
+        except BaseException:
+            self._settled.discard(service_id)
+            raise
+        written = sum(1 for _ in plan.first(CHANGES_LIMIT))
+        if not plan.is_settled or written < len(plan.decisions):
+            self._settled.discard(service_id)
+            self.mailbox.send(key)
+        return plan
+
+    def _snapshot(self, view: View, service_id: ServiceId, now_ns: int) -> Snapshot | None:
+        service = view.get(Service, service_id)
+        if service is None:
+            return None
+        return read_snapshot(view, service, now_ns, self.env.ids.new_id, self._silent_ns)
+
+    def _plan(self, snapshot: Snapshot | None) -> Plan:
+        if snapshot is None:
+            return Plan()
+        if snapshot.service.one_off is not None and not snapshot.service.is_removing:
+            plan = reconcile_one_off(snapshot)
+        elif snapshot.spec.mode.is_job and not snapshot.service.is_removing:
+            plan = reconcile_job(snapshot, self.env.wall())
+        else:
+            plan = reconcile(snapshot)
+        return end_released_holds(snapshot, plan) if snapshot.service.holds else plan
+
+    def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
+        planned_for, plan = self._planned.pop(service_id, (None, Plan()))
+        snapshot = self._snapshot(tx, service_id, tx.now_ns)
+        if planned_for is None or snapshot is None or not _can_reuse(plan, planned_for, snapshot):
+            # The state has changed since the plan was computed.
+            plan = self._plan(snapshot)
+        for decision in plan.first(CHANGES_LIMIT):
+            for task in decision.updated.values():
+                tx.update(task)
+            for task in decision.created:
+                tx.create(task)
+        # This commit triggers another pass, which makes the decisions that did not fit.
+        service = tx.get(Service, service_id)
+        if service is not None:
+            service = _record_waits(tx, service, plan)
+        if service is not None and plan.update is not None:
+            service = replace(service, update=plan.update)
+            tx.update(service)
+            if plan.update.state is UpdateState.PAUSED:
+                failed_images.mark_paused(tx, service)
+        if service is not None and plan.job is not None:
+            tx.update(replace(service, job=plan.job))
+        if plan.one_off is not None and plan.one_off.one_off is not None:
+            act_for(tx, plan.one_off.one_off.author)
+            tx.update(plan.one_off)
+        if service is not None and plan.rollback_reason is not None:
+            _roll_back(tx, service, plan.rollback_reason)
+        return plan
+
+
+class Reaper(ServiceReconciler):
+    """Reconciler that deletes old tasks, unused revisions, and removed services with no tasks."""
+
+    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+        """Return the services affected by a change, ignoring desired, non-terminal tasks."""
+        row = change.row
+        if type(row) is Task and change.action is not WatchAction.REMOVE:
+            return () if row.is_wanted and not row.is_terminal else (row.service_id,)
+        return super().keys_for(change)
+
+    async def reconcile(self, key: Hashable) -> None:
+        """Delete the rows that one service no longer needs."""
+        service_id = ServiceId(str(key))
+        await self.update_if_due(lambda tx: self._reap(tx, service_id))
+
+    def _reap(self, tx: Transaction, service_id: ServiceId) -> None:
+        service = tx.get(Service, service_id)
+        cluster = next(iter(tx.all(Cluster)), Cluster(id=""))
+        tasks = tuple(tx.tasks_of_service(service_id))
+        node_ids = dict.fromkeys(
+            task.node_id for task in tasks if task.node_id and not task.is_wanted
+        )
+        nodes = {row.id: row for row in (tx.get(Node, id_) for id_ in node_ids) if row is not None}
+
+        def is_exclusive(task: Task) -> bool:
+            spec = spec_of(tx, service_id, task.revision)
+            return spec is not None and spec.task.is_exclusive
+
+        limit = cluster.task_history_limit
+        deleted = reapable_tasks(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
+        if service is not None and deleted:
+            needed = watched_crashes(tx, service)
+            deleted = [task for task in deleted if task.id not in needed]
+            service = downgrades.record_starts(tx, service, deleted)
+        for task in deleted:
+            tx.remove(Task, task.id)
+        remaining = tuple(tx.tasks_of_service(service_id))
+        if service is not None and service.is_removing and not remaining:
+            record_writer(tx, service)
+            tx.remove(Service, service_id)
+            service = None
+        self._trim_revisions(tx, service_id, service, remaining)
+
+    def _trim_revisions(
+        self,
+        tx: Transaction,
+        service_id: ServiceId,
+        service: Service | None,
+        remaining: tuple[Task, ...],
+    ) -> None:
+        needed = {task.revision for task in remaining}
+        if service is not None:
+            needed.update((service.task_revision, service.started_revision))
+            needed.update(
+                range(service.revision - REVISION_HISTORY_LIMIT + 1, service.revision + 1)
+            )
+            if service.previous_revision is not None:
+                needed.add(service.previous_revision)
+            if service.update is not None:
+                needed.add(service.update.base_revision)
+                # Slots that the update has not reached yet get new tasks from the previous
+                # revision.
+                needed.add(base_task_revision(tx, service) or 0)
+            if service.job is not None:
+                complete = service.job.last_complete
+                runs = (*service.job.active, *((complete,) if complete is not None else ()))
+                needed.update(run.revision for run in runs)
+        # Keep both the first spec of a task revision, which defines its tasks, and the latest,
+        # which defines their placement.
+        latest = (latest_revision(tx, service_id, number) for number in tuple(needed))
+        needed |= {row.number for row in latest if row is not None}
+        for row in tuple(tx.revisions_of(service_id)):
+            if row.number not in needed:
+                tx.remove(Revision, row.id)
+
+
+def _record_waits(tx: Transaction, service: Service, plan: Plan) -> Service:
+    """Write what a service is waiting for, and return its row."""
+    changed = service
+    if plan.is_dequeued:
+        changed = replace(changed, queued_at_ns=None)
+    if plan.holds is not None:
+        changed = replace(changed, holds=plan.holds, hold_ended_at_ns=tx.now_ns)
+    if plan.budget_wait is not None:
+        changed = replace(changed, budget_wait=plan.budget_wait)
+    if changed is not service:
+        tx.update(changed)
+    return changed
+
+
+def _can_reuse(plan: Plan, planned_for: Snapshot, snapshot: Snapshot) -> bool:
+    """Return whether a plan is still valid.
+
+    An earlier transaction in the same command may have used up a budget that services share.
+    """
+    return not plan.depends_on_budget and snapshot.can_reuse_plan(planned_for)
+
+
+def _has_new_volumes(old: object, task: Task) -> bool:
+    return type(old) is not Task or old.status.volumes != task.status.volumes
+
+
+def _is_updating(service: Service | None) -> bool:
+    update = None if service is None else service.update
+    return update is not None and update.finished_at_ns is None
+
+
+def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
+    """Roll back to the spec from before the update.
+
+    Pause the update instead if a rollback is impossible or would downgrade the service's data.
+    """
+    if service.canary is not None and service.canary.phase.keeps_stable:
+        canary.abort(tx, service, reason)
+        return
+    base = rollback_target(tx, service)
+    is_explicit = downgrades.allows_downgrade(service.spec)
+    if base is not None and not (is_explicit and downgrades.may_downgrade_to(tx, service, base)):
+        base = downgrades.protected_revision(tx, service, base) or base
+    if base is None:
+        problem = "there is no previous spec"
+    elif base.task_revision == service.task_revision:
+        problem = "the new version has started with writable storage"
+    else:
+        problem = find_rollback_blocker(tx, base.spec)
+    if base is not None and not problem:
+        failed = tx.get(Revision, revision_id(service.id, service.revision))
+        act_for(tx, "" if failed is None else failed.author)
+        audit_deferred(tx, "AutomaticRollback", service.name)
+        downgrades.cancel_unstarted(tx, service)
+        roll_back(tx, service, base, reason, automatic=True)
+        return
+    assert service.update is not None, service
+    paused = replace(
+        service.update,
+        state=UpdateState.PAUSED,
+        reason=f"not rolled back because {problem}; {service.update.reason}",
+        message=f"update paused and not rolled back because {problem}; {service.update.reason}",
+        finished_at_ns=tx.now_ns,
+    )
+    tx.update(replace(service, update=paused))
+    failed_images.mark_paused(tx, service)
+
+
+def _affects_placement(change: Change) -> bool:
+    """Return whether a change to a node can affect which tasks may run on it."""
+    old, new = change.old, change.row
+    if not isinstance(old, Node) or not isinstance(new, Node) or old is new:
+        return True
+    fields = (
+        "state",
+        "is_unresponsive",
+        "availability",
+        "labels",
+        "description",
+        "jobs_end_ns",
+        "ignores_budget",
+    )
+    return any(getattr(old, field) != getattr(new, field) for field in fields)

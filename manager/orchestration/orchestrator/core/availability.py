@@ -1,0 +1,154 @@
+"""Determines which slots under a disruption budget are unavailable, and why.
+
+A slot is available if it has a task that is desired, running, healthy and ready. The stored status
+may be out of date, so the task's node must also have confirmed it recently. `disruptions` uses the
+result to decide which tasks may stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from skep.domain.base import SECOND_NS, NodeId
+from skep.domain.rows.nodes import Availability, NodeState
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import ServiceMode
+from skep.manager.orchestration.orchestrator.core.desired_slots import desired_slots
+from skep.manager.orchestration.orchestrator.core.slots import Slot, slots_of
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+
+# Workers send a heartbeat every 2 s, so a node that is silent for longer than this may be lost.
+MISSED_HEARTBEAT_NS = 3 * SECOND_NS
+
+STARTING = "starting"
+STOPPING = "stopping"
+AWAITING_HEARTBEAT = "waiting for its node's next heartbeat"
+
+
+@dataclass(frozen=True)
+class Member:
+    """One slot under a budget."""
+
+    name: str
+    """The slot's user-facing name, such as "db.1"."""
+    slot: int | None
+    """The slot's number, or None if the slot has no tasks."""
+    problem: str = ""
+    """Why the slot is unavailable, or "" if it is available."""
+    confirmed: frozenset[str] = frozenset()
+    """The IDs of the tasks that make the slot available."""
+
+
+def is_available(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task is available according to the store."""
+    return (
+        task.desired_state is DesiredState.RUNNING
+        and task.status.is_available
+        and snapshot.loss_reason(task) is None
+    )
+
+
+def list_members(snapshot: Snapshot, since_ns: int) -> Iterator[Member]:
+    """Yield a service's slots. Those that it is scaling down are unavailable until they exit.
+
+    Only tasks whose node has been in contact since `since_ns` count as available.
+    """
+    name = snapshot.service.name
+    slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
+    desired = desired_slots(snapshot, slots)
+    members = dict(desired.retained)
+    if snapshot.spec.mode is ServiceMode.GLOBAL:
+        drained = {
+            node.id: node
+            for node in snapshot.nodes.values()
+            if node.availability is Availability.DRAIN and snapshot.is_selected(node)
+        }
+        for number, slot in slots.items():
+            node_id = slot.current.pinned_node_id
+            if node_id is not None and drained.pop(node_id, None) is not None:
+                members[number] = slot
+        for node in drained.values():
+            yield Member(f"{name}.{node.id}", None, f"node {node.name} is drained")
+    leaving = (t for t in snapshot.tasks if t.slot not in members and t.slot not in desired.missing)
+    for task in leaving:
+        # The cluster may count the member toward its quorum until it has finished leaving.
+        is_up = task.healthy_at_ns is not None and not task.is_terminal
+        if is_up and snapshot.loss_reason(task) is None and not _is_drained_slot(snapshot, task):
+            yield Member(task.name, None, STOPPING)
+    for slot in members.values():
+        yield _member(snapshot, slot, since_ns)
+    problem = "its service is stopped" if snapshot.service.is_stopped else "not created yet"
+    for number, node_id in desired.missing.items():
+        yield Member(f"{name}.{node_id or number}", None, problem)
+
+
+def _is_drained_slot(snapshot: Snapshot, task: Task) -> bool:
+    return task.pinned_node_id is not None and snapshot.is_draining(task)
+
+
+def _member(snapshot: Snapshot, slot: Slot, since_ns: int) -> Member:
+    name = slot.current.name
+    if snapshot.service.is_stopped:
+        return Member(name, slot.number, "its service is stopped")
+    doubts = {
+        task.id: _doubt(snapshot, task, since_ns)
+        for task in slot.tasks
+        if is_available(snapshot, task)
+    }
+    confirmed = frozenset(task_id for task_id, doubt in doubts.items() if not doubt)
+    if confirmed:
+        return Member(name, slot.number, confirmed=confirmed)
+    return Member(name, slot.number, next(iter(doubts.values()), "") or _problem(snapshot, slot))
+
+
+def _doubt(snapshot: Snapshot, task: Task, since_ns: int) -> str:
+    """Return why a task that is stored as available cannot be relied on, or "" if it can."""
+    silent_ns, node = snapshot.silent_ns(task), snapshot.nodes[task.node_id or NodeId("")].name
+    if is_unconfirmed(silent_ns):
+        return f"node {node} has not reported to the leader"
+    if has_missed_heartbeat(silent_ns or 0) or snapshot.is_on_unresponsive_node(task):
+        return f"node {node} has missed a heartbeat"
+    # Don't wait for the task to be marked as steady, which does not happen if it has a successor.
+    if task.steady_after_ns and snapshot.now_ns < (task.healthy_at_ns or 0) + task.steady_after_ns:
+        return "it keeps restarting"
+    return AWAITING_HEARTBEAT if predates(snapshot.now_ns - (silent_ns or 0), since_ns) else ""
+
+
+def is_unconfirmed(silent_ns: int | None) -> bool:
+    """Return whether a status dates from an earlier session, such as one with a former leader."""
+    return silent_ns is None
+
+
+def has_missed_heartbeat(silent_ns: int) -> bool:
+    """Return whether a node may be lost, although it has not been declared down yet."""
+    return silent_ns >= MISSED_HEARTBEAT_NS
+
+
+def predates(contact_at_ns: int, requested_at_ns: int) -> bool:
+    """Return whether a node may have failed, unnoticed, just before an operation was requested."""
+    return contact_at_ns < requested_at_ns
+
+
+def _problem(snapshot: Snapshot, slot: Slot) -> str:
+    """Return why a slot has no available task."""
+    current = slot.current
+    last = current if current.node_id else next((t for t in slot.tasks[::-1] if t.node_id), current)
+    node = snapshot.nodes.get(last.node_id) if last.node_id else None
+    if node is not None and node.state is NodeState.DOWN:
+        return f"node {node.name} is down"
+    if node is not None and snapshot.is_held_on_drained_node(last):
+        return (
+            f"its volume is on drained node {node.name}, so it stays down until that node is "
+            "active again"
+        )
+    if any(map(snapshot.is_stopping, slot.tasks)):
+        return STOPPING
+    if current.is_terminal:
+        return "it has exited"
+    if current.node_id is None and current.status.error:
+        return f"it cannot be scheduled: {current.status.error}"
+    if current.status.state is not TaskState.RUNNING or current.lost_at_ns is not None:
+        return "it keeps restarting" if current.steady_after_ns else STARTING
+    return "not ready" if current.status.is_healthy else "unhealthy"

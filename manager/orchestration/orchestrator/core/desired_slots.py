@@ -1,0 +1,161 @@
+"""Determines which slots a service should have, and on which nodes.
+
+`reconcile` calls `desired_slots` at the start of each pass. A replicated service has a fixed number
+of slots, which the scheduler places. A global service has one slot on each eligible node, and that
+slot never moves:
+
+- Its task stops when the node is drained, is removed, or no longer meets the constraints.
+- A paused node keeps its task but does not get a new one.
+- The ingress router keeps its slot on a drained or paused node, and its task is replaced as usual.
+- If the node is down, the task remains desired and resumes when the node recovers.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from skep.domain.base import NodeId
+from skep.domain.members import is_numbered
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ServiceMode
+from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
+
+
+@dataclass(frozen=True)
+class DesiredSlots:
+    """The slots that a service should have."""
+
+    retained: Mapping[int, Slot]
+    """Existing slots to retain."""
+    missing: Mapping[int, NodeId | None] = field(default_factory=dict)
+    """Slots that need a task, each with its required node, or None for any node."""
+    surplus: Mapping[int, str] = field(default_factory=dict)
+    """Slots to remove, each with the reason."""
+
+    @property
+    def count(self) -> int:
+        """The number of slots that the service should have."""
+        return len(self.retained) + len(self.missing)
+
+
+def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
+    """Return the slots that a service should have."""
+    is_global = snapshot.spec.mode is ServiceMode.GLOBAL
+    return _global(snapshot, slots) if is_global else _replicated(snapshot, slots)
+
+
+def revision_for_new_slots(snapshot: Snapshot) -> int:
+    """Return the task revision for new slots.
+
+    While an update is paused, this is the pre-update revision, unless a later revision may already
+    have modified the service's data.
+    """
+    status = snapshot.service.update
+    if status is not None and status.state is UpdateState.PAUSED:
+        earlier = snapshot.protected_task_revision() or snapshot.base_task_revision
+        return earlier or snapshot.service.task_revision
+    return snapshot.service.task_revision
+
+
+# ------------------------------------------------------------------------------ replicated
+
+
+def _replicated(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
+    count = snapshot.spec.replicas
+    retained = _slots_to_keep(snapshot, slots, count)
+    new = itertools.islice(_free_numbers(slots), count - len(retained))
+    return DesiredSlots(
+        {number: slot for number, slot in slots.items() if number in retained},
+        dict.fromkeys(new),
+        {number: f"scaled down to {count}" for number in slots if number not in retained},
+    )
+
+
+def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) -> frozenset[int]:
+    """Choose which slots to keep when scaling down.
+
+    As in Swarm, slots that have stopped restarting are removed first, then unscheduled slots, then
+    slots on the nodes with the most replicas, and finally the highest numbers.
+
+    If any slot has local data, slots are kept by number instead, preferring those with retained
+    anonymous volumes. Scaling up reuses the lowest numbers, and a service must not continue with
+    another slot's data. A numbered service keeps its lowest slots whatever their state, since its
+    members know each other by number, but it too prefers a slot with retained anonymous volumes.
+    """
+    if len(slots) <= count:
+        return frozenset(slots)
+    if is_numbered(snapshot.spec):
+        return frozenset(sorted(slots, key=lambda n: (not slots[n].current.volumes, n))[:count])
+    pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
+    if pinned:
+        return frozenset(sorted(slots, key=lambda number: (number not in pinned, number))[:count])
+    replicas: dict[NodeId, int] = {}
+    ranked: list[tuple[int, int, int, int]] = []
+    serving_first = sorted(slots, key=lambda number: (not slots[number].is_serving, number))
+    for number in serving_first:
+        representative = slots[number].representative
+        if representative.node_id is None or representative.is_terminal:
+            ranked.append((1, 0, len(ranked), number))
+            continue
+        replicas[representative.node_id] = replicas.get(representative.node_id, 0) + 1
+        ranked.append((0, replicas[representative.node_id], len(ranked), number))
+    return frozenset(entry[-1] for entry in sorted(ranked)[:count])
+
+
+# ---------------------------------------------------------------------------------- global
+
+
+def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
+    retained: dict[int, Slot] = {}
+    surplus: dict[int, str] = {}
+    revision = revision_for_new_slots(snapshot)
+    for number, slot in slots.items():
+        node = snapshot.nodes.get(slot.current.pinned_node_id or NodeId(""))
+        slot_revision = slot.current.revision if slot.current.is_wanted else revision
+        is_placed = slot.was_ever_placed
+        reason = (
+            "node removed"
+            if node is None
+            else snapshot.unfit_reason(node, slot_revision, is_placed=is_placed)
+        )
+        if reason is None:
+            retained[number] = slot
+        elif node is None or not is_given_up(slot.current):
+            surplus[number] = reason
+        # Slots that completed or stopped restarting stay that way when their node becomes eligible
+        # again.
+    has_slot = {slot.current.pinned_node_id for slot in slots.values()}
+    nodes_without_slot = eligible_nodes(snapshot, has_slot, revision)
+    # If a node's slot was just removed, reuse its number, because the old task may still be
+    # stopping.
+    numbers = {task.pinned_node_id: task.slot for task in snapshot.tasks}
+    free = _free_numbers({task.slot for task in snapshot.tasks})
+    return DesiredSlots(
+        retained, {numbers.get(id_) or next(free): id_ for id_ in nodes_without_slot}, surplus
+    )
+
+
+def eligible_nodes(
+    snapshot: Snapshot, excluded: Container[NodeId | None], revision: int
+) -> list[NodeId]:
+    """Return the nodes that can run tasks of a revision, except those in `excluded`.
+
+    Resources are not checked here; the scheduler does that.
+    """
+    return [
+        node.id
+        for node in snapshot.nodes.values()
+        if node.id not in excluded
+        and node.runs_tasks
+        and accepts_tasks(node)
+        and snapshot.unfit_reason(node, revision, is_placed=False) is None
+    ]
+
+
+def _free_numbers(taken: Container[int]) -> Iterator[int]:
+    """Yield unused slot numbers, starting at 1."""
+    return (number for number in itertools.count(1) if number not in taken)

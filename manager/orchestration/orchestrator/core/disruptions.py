@@ -1,0 +1,236 @@
+"""Enforces disruption budgets.
+
+`reconcile` passes every plan for a running service through `enforce_budget`, which drops the
+decisions that would leave too many slots unavailable. It does not matter why a task is stopped, so
+the budget covers updates, rollbacks, restarts, drains and moves together. A dropped decision is
+made again in a later pass, so an operation continues on its own once the budget allows it.
+
+The budget does not apply to a service that is being removed or stopped, to slots that are scaled
+down, to tasks that are unavailable anyway, or to a task whose slot has another available task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.members import find_leader
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.states import DesiredState
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core import availability
+from skep.manager.orchestration.orchestrator.core.availability import (
+    Member,
+    is_available,
+    list_members,
+)
+from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, read_snapshot
+
+# Neither heartbeats nor the tasks of other services trigger a pass over a waiting service.
+RECHECK_NS = SECOND_NS // 2
+# Maximum number of unavailable slots that a message names.
+NAMED_LIMIT = 3
+# These problems normally resolve without an operator.
+_TRANSIENT = (availability.STARTING, availability.STOPPING, availability.AWAITING_HEARTBEAT)
+
+
+class Ledger:
+    """The unavailable slots under one budget, including those that this pass has disrupted."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        peers, since_ns = snapshot.budget_peers(), _requested_at_ns(snapshot)
+        budgets = [budget for item in (snapshot, *peers) if (budget := item.budget()) is not None]
+        # The values differ only while the services of a group are being changed one at a time.
+        self._limit = min(budget.max_unavailable for budget in budgets)
+        self._group = budgets[0].group
+        members = list(list_members(snapshot, since_ns))
+        self._members = {member.slot: member for member in members}
+        members += (member for peer in peers for member in list_members(peer, since_ns))
+        self._unavailable = {member.name: member.problem for member in members if member.problem}
+        self._stopped: set[str] = set()
+        self._forced_slots = {
+            task.slot
+            for task in snapshot.tasks
+            if task.ignores_budget and task.is_wanted and task.healthy_at_ns is None
+        }
+
+    def allows(self, tasks: Sequence[Task]) -> bool:
+        """Return whether some tasks of one slot may be stopped together."""
+        member = self._disrupted_member(tasks)
+        if member is None or any(map(self._is_overridden, tasks)):
+            return True
+        return len(self._unavailable) + (member.name not in self._unavailable) <= self._limit
+
+    def charge(self, tasks: Sequence[Task]) -> None:
+        """Record that some tasks of one slot are being stopped."""
+        if (member := self._disrupted_member(tasks)) is not None:
+            self._unavailable[member.name] = availability.STOPPING
+        self._stopped.update(task.id for task in tasks)
+
+    def _disrupted_member(self, tasks: Sequence[Task]) -> Member | None:
+        """Return the slot that stopping these tasks would make unavailable, if any."""
+        stopped = {task.id for task in tasks if is_available(self._snapshot, task)}
+        member = self._members.get(tasks[0].slot) if stopped else None
+        if member is None or member.confirmed - stopped - self._stopped:
+            return None
+        return member
+
+    def _is_overridden(self, task: Task) -> bool:
+        """Return whether a user has overridden the budget for an operation that stops a task."""
+        service = self._snapshot.service
+        update, node = service.update, self._snapshot.nodes.get(task.node_id or NodeId(""))
+        is_update = update is not None and update.ignores_budget and update.state.is_active
+        return (
+            (is_update and task.revision != service.task_revision)
+            or (node is not None and node.ignores_budget)
+            or task.slot in self._forced_slots
+            or any(hold.ignores_budget and hold.covers(task.slot) for hold in service.holds)
+        )
+
+    def describe(self, task: Task) -> str:
+        """Explain why a task may not be stopped, or return "" if only a heartbeat is pending."""
+        missing = [
+            f"{name} is unavailable ({problem})"
+            for name, problem in self._unavailable.items()
+            if name != task.name and problem != availability.AWAITING_HEARTBEAT
+        ]
+        if len(missing) < self._limit:
+            return ""
+        if len(missing) > NAMED_LIMIT:
+            missing[NAMED_LIMIT:] = [f"{len(missing) - NAMED_LIMIT} more are unavailable"]
+        group = f" of group {self._group}" if self._group else ""
+        rule = f"the disruption budget{group} allows {self._limit} unavailable"
+        return f"{', '.join(missing)}, and {rule}" if missing else rule
+
+    @property
+    def is_exceeded(self) -> bool:
+        """Whether more slots are unavailable than the budget allows."""
+        problems = self._unavailable.values()
+        return sum(problem != availability.AWAITING_HEARTBEAT for problem in problems) > self._limit
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the budget will normally allow another stop without an operator."""
+        return (
+            sum(problem not in _TRANSIENT for problem in self._unavailable.values()) < self._limit
+        )
+
+
+def _requested_at_ns(snapshot: Snapshot) -> int:
+    """Return when the latest update, drain, restart or move of a service was requested."""
+    update, nodes = snapshot.service.update, snapshot.nodes.values()
+    serving = {task.slot for task in snapshot.tasks if is_available(snapshot, task)}
+    times_ns = [
+        0 if update is None else update.started_at_ns,
+        *(hold.changed_at_ns for hold in snapshot.service.holds),
+        *(node.updated_at_ns for node in nodes if node.availability is Availability.DRAIN),
+        *(task.created_at_ns for task in snapshot.tasks if task.is_wanted and task.slot in serving),
+    ]
+    return min(max(times_ns), snapshot.now_ns)
+
+
+def enforce_budget(snapshot: Snapshot, plan: Plan) -> None:
+    """Drop the decisions that would exceed the service's budget, and record what it waits for."""
+    stops = _find_stops(snapshot, plan) if plan.decisions and snapshot.budget() else []
+    if not stops:
+        return
+    plan.depends_on_budget = True
+    ledger, leader = Ledger(snapshot), find_leader(snapshot.tasks)
+    dropped: dict[int, Task] = {}
+    for decision, tasks in sorted(stops, key=lambda stop: leader in stop[1]):
+        if ledger.allows(tasks):
+            ledger.charge(tasks)
+        else:
+            dropped[id(decision)] = tasks[0]
+    if not dropped:
+        return
+    plan.decisions = [decision for decision in plan.decisions if id(decision) not in dropped]
+    _release_spare_nodes(snapshot, dropped.values(), plan)
+    plan.recheck(snapshot.now_ns + RECHECK_NS)
+    message = _wait_message(snapshot, ledger, next(iter(dropped.values())))
+    plan.budget_wait = None if message == snapshot.service.budget_wait else message
+
+
+def _find_stops(snapshot: Snapshot, plan: Plan) -> list[tuple[Decision, list[Task]]]:
+    """Return the decisions that stop available tasks, each with those tasks."""
+    available = {task.id: task for task in snapshot.tasks if is_available(snapshot, task)}
+
+    def stopped_by(decision: Decision) -> list[Task]:
+        changed = decision.updated.values()
+        return [available[new.id] for new in changed if new.id in available and not new.is_wanted]
+
+    return [(decision, tasks) for decision in plan.decisions if (tasks := stopped_by(decision))]
+
+
+def _release_spare_nodes(snapshot: Snapshot, blocked: Iterable[Task], plan: Plan) -> None:
+    """Remove the waiting successors that may hold the capacity that an unavailable slot needs.
+
+    The update or move then creates another successor, which is scheduled after that slot's task.
+    """
+    serving = {task.slot for task in snapshot.tasks if is_available(snapshot, task)}
+    unplaced = (t for t in snapshot.tasks if t.is_wanted and t.node_id is None and t.status.error)
+    needed_at_ns = max((t.created_at_ns for t in unplaced if t.slot not in serving), default=0)
+    update, changed = snapshot.service.update, plan.updated
+    is_updating = update is not None and update.state.is_active
+    by_slot = {task.slot: task for task in blocked}
+    for new in snapshot.tasks:
+        old = by_slot.get(new.slot)
+        if old is None or new.desired_state is not DesiredState.READY or new.id in changed:
+            continue
+        is_spare = new.node_id not in (None, old.node_id) and new.created_at_ns < needed_at_ns
+        is_retried = is_updating if new.revision != old.revision else snapshot.eviction_reason(old)
+        if is_spare and is_retried:
+            plan.decide().set_desired(new, DesiredState.REMOVE, "another slot may need its node")
+
+
+def _wait_message(snapshot: Snapshot, ledger: Ledger, task: Task) -> str:
+    reason = ledger.describe(task)
+    if not reason or ledger.is_transient:
+        return reason and f"waiting to stop {task.name}: {reason}"
+    command = f"skep service update --ignore-budget {snapshot.service.name}"
+    if snapshot.is_draining(task):
+        node = snapshot.nodes[task.node_id or NodeId("")]
+        command = f"skep node update --availability drain --force {node.name}"
+    return f"waiting to stop {task.name}: {reason}; to stop it anyway: {command}"
+
+
+def find_blocked_slots(snapshot: Snapshot, stops: Iterable[Sequence[Task]]) -> frozenset[int]:
+    """Return the slots that the budget blocks, given the tasks that each one needs to stop."""
+    stops = list(stops)
+    if not stops or snapshot.budget() is None:
+        return frozenset()
+    ledger = Ledger(snapshot)
+    return frozenset(tasks[0].slot for tasks in stops if not ledger.allows(tasks))
+
+
+def find_violation(snapshot: Snapshot, tasks: Iterable[Task]) -> str:
+    """Return why the budget does not allow stopping all of these tasks now, or "" if it does."""
+    if snapshot.budget() is None or snapshot.service.is_removing or snapshot.service.is_stopped:
+        return ""
+    ledger = Ledger(snapshot)
+    for task in tasks:
+        if not ledger.allows([task]):
+            return ledger.describe(task)
+        ledger.charge([task])
+    return ""
+
+
+def describe_violation(view: View, tasks: Iterable[Task], now_ns: int) -> str:
+    """Return how stopping these tasks now would exceed a budget, or "" if it would not."""
+    tasks = [task for task in tasks if task.is_wanted and task.status.is_available]
+    after = Transaction(view, now_ns)
+    for service_id in dict.fromkeys(task.service_id for task in tasks):
+        service = view.get(Service, service_id)
+        own = [task for task in tasks if task.service_id == service_id]
+        if service is None:
+            continue
+        if reason := find_violation(read_snapshot(after, service, now_ns), own):
+            return f"stopping {own[0].name} may cost its cluster the quorum: {reason}"
+        # Several services of a group may be affected.
+        for task in own:
+            after.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+    return ""

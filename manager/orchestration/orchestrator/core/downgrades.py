@@ -1,0 +1,169 @@
+"""Determines which version of a service has had write access to its data.
+
+A new version may migrate its files as soon as it starts, and the previous version may then be
+unable to read them. Every automatic rollback, of a service or of a stack, therefore gets its target
+from `protected_revision`.
+
+Status reports may be delayed, and a lost node never reports. A task therefore counts as started as
+soon as it is assigned to a node with desired state RUNNING, unless its worker has reported that it
+never started.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from skep.domain.base import replace
+from skep.domain.releases import release_identity, with_preserved_fields
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import FailureAction, ServiceSpec
+from skep.domain.storage import has_writable_storage
+from skep.domain.wire_text import NEVER_STARTED_MESSAGE
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.plan import Decision
+from skep.manager.orchestration.volumes.member_guard import separates_from_data
+
+
+def may_have_started(task: Task) -> bool:
+    """Return whether a task has run, is running, or could start without further manager action."""
+    if task.node_id is None or task.desired_state is DesiredState.READY or task.is_canceled:
+        return False
+    status = task.status
+    if status.state is TaskState.SHUTDOWN:
+        return status.message != NEVER_STARTED_MESSAGE
+    return status.state is not TaskState.REJECTED
+
+
+def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether two specs run the same tasks. A forced restart is not a new version."""
+    return release_identity(with_preserved_fields(old, new)) == release_identity(
+        with_preserved_fields(new, old)
+    )
+
+
+def allows_downgrade(spec: ServiceSpec) -> bool:
+    """Return whether a spec explicitly sets `failure_action: rollback`.
+
+    A canary or blue-green strategy implies it, because both versions use the data at the same time.
+    """
+    return spec.update.failure_action is FailureAction.ROLLBACK or spec.canary.is_enabled
+
+
+def may_downgrade_to(view: View, service: Service, target: Revision | None) -> bool:
+    """Return whether an explicit `failure_action: rollback` applies to a revision.
+
+    It accepts an older version of the program, but not other volumes or hostnames for members.
+    """
+    return target is None or not separates_from_data(view, service, target.spec)
+
+
+def protected_revision(view: View, service: Service, target: Revision | None) -> Revision | None:
+    """Return the oldest revision that an automatic rollback can safely restore.
+
+    Args:
+        view: The cluster state.
+        service: The service to roll back.
+        target: The revision to restore. None if the rollback would remove the service.
+
+    Returns:
+        The latest revision of the version that last started with writable storage, or None if
+            restoring `target` downgrades no data. This may be an intermediate version, if the
+            current version has not started yet.
+    """
+    started = last_started(view, service)
+    if started is None or target is None:
+        return started
+    is_safe = started.number <= target.number or is_same_version(started.spec, target.spec)
+    return None if is_safe else started
+
+
+def protected_task_revision(view: View, service: Service) -> int | None:
+    """Return the task revision for new slots if the pre-update revision would downgrade data.
+
+    Return None if the pre-update revision is safe to use.
+    """
+    if service.update is None:
+        return None
+    base = view.get(Revision, revision_id(service.id, service.update.base_revision))
+    if allows_downgrade(service.spec) and may_downgrade_to(view, service, base):
+        return None
+    protected = protected_revision(view, service, base)
+    return None if protected is None else _task_revision(protected)
+
+
+def last_started(view: View, service: Service) -> Revision | None:
+    """Return the latest revision of the last service version that started with writable storage.
+
+    Return None if there is no such version.
+    """
+    revisions = _latest_first(view, service)
+    tasks = tuple(view.tasks_of_service(service.id))
+    number = max(service.started_revision, _latest_started_revision(revisions, tasks, tasks))
+    started = next((row for row in revisions if row.number == number), None)
+    if started is None:
+        return None
+    return next(row for row in revisions if _task_revision(row) == _task_revision(started))
+
+
+def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) -> Service:
+    """Save the latest started revision in the service's row before its tasks are deleted."""
+    if not deleted or service.is_removing:
+        return service
+    tasks = tuple(tx.tasks_of_service(service.id))
+    number = _latest_started_revision(_latest_first(tx, service), deleted, tasks)
+    if number <= service.started_revision:
+        return service
+    service = replace(service, started_revision=number)
+    tx.update(service)
+    return service
+
+
+def cancel_unstarted(tx: Transaction, service: Service) -> None:
+    """Stop the unstarted tasks of the current version, if the service has storage.
+
+    Call this in the transaction that abandons the version. Otherwise the scheduler could place a
+    pending task before the orchestrator's next pass stops it.
+    """
+    tasks = tuple(tx.tasks_of_service(service.id))
+    if not has_writable_storage(service.spec, tasks):
+        return
+    decision = Decision()
+    for task in tasks:
+        if task.is_wanted and task.revision == service.task_revision and not may_have_started(task):
+            decision.set_desired(task, DesiredState.SHUTDOWN, "rolled back before it started")
+    for task in decision.updated.values():
+        tx.update(task)
+
+
+def _latest_started_revision(
+    revisions: Sequence[Revision], tasks: Sequence[Task], all_tasks: Sequence[Task]
+) -> int:
+    """Return the latest revision with writable storage that any of `tasks` may have run, or 0.
+
+    `all_tasks` are all tasks of the service. They reveal the volumes that an image declares.
+    """
+    # Keep this cheap: the reaper also calls it for stateless services with thousands of tasks.
+    with_volumes = [task for task in all_tasks if task.volumes]
+    for row in revisions:
+        # Task revisions are reused, so a task that exited before this revision doesn't count.
+        if has_writable_storage(row.spec, with_volumes) and any(
+            task.revision == _task_revision(row)
+            and may_have_started(task)
+            and (
+                not task.is_terminal
+                or (task.finished_at_ns or task.updated_at_ns) >= row.created_at_ns
+            )
+            for task in tasks
+        ):
+            return row.number
+    return 0
+
+
+def _latest_first(view: View, service: Service) -> list[Revision]:
+    return sorted(view.revisions_of(service.id), key=lambda row: row.number, reverse=True)
+
+
+def _task_revision(row: Revision) -> int:
+    return row.task_revision or row.number

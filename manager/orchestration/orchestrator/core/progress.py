@@ -1,0 +1,474 @@
+"""Derives the progress of an update or rollback in one slot from the slot's tasks.
+
+`rollout` calls `slot_update` for every slot in every pass, and uses the results to decide which
+slots to update next. `reconcile` uses the rules about predecessors.
+"""
+
+from __future__ import annotations
+
+import enum
+import itertools
+from dataclasses import dataclass
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import Cause
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.spec.service import UpdateOrder, UpdatePolicy
+from skep.manager.orchestration.orchestrator.core.slots import (
+    Slot,
+    is_done,
+    is_given_up,
+    is_live,
+    is_running,
+)
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+
+STOP_FIRST = UpdateOrder.STOP_FIRST
+# Sentinel `start_at_ns` for a task that replaces its predecessor once it is ready, regardless of
+# the update order. Used when no node has capacity for both, or when a user restarts the
+# predecessor.
+REPLACE_IN_PLACE_NS = 0
+# The scheduler reassigns freed capacity well within this time.
+SCHEDULING_NS = SECOND_NS
+
+
+class Phase(enum.Enum):
+    """The progress of an update in one slot."""
+
+    OUTDATED = "outdated"  # The current task has a different revision.
+    REVERTIBLE = "revertible"  # Outdated, but a task of the target revision is still running.
+    CROWDED = "crowded"  # No node has capacity for both the current task and its predecessor.
+    PREPARING = "preparing"  # The current task is not ready yet; its predecessor keeps running.
+    PREPARED = "prepared"  # The current task can start once its predecessor has stopped.
+    IN_FLIGHT = "in flight"  # The current task is becoming healthy.
+    UNPLACED = "unplaced"  # Unschedulable, possibly for reasons unrelated to the release.
+    DONE = "done"  # Healthy, or completed.
+    FAILED = "failed"  # Failed during this update, which continues without it.
+
+
+HELD_BACK = (Phase.PREPARING, Phase.PREPARED)
+"""Phases in which a slot's old task keeps running."""
+
+
+@dataclass(frozen=True)
+class SlotUpdate:
+    """The state of an update in one slot."""
+
+    slot: Slot
+    phase: Phase
+    is_busy: bool = False
+    """Whether the slot counts toward the policy's parallelism."""
+    is_monitored: bool = False
+    """Whether the slot is healthy but still within the monitor period."""
+    recheck_at_ns: int | None = None
+    """Time at which this state must be re-evaluated, even if no event occurs."""
+    reason: str = ""
+    cause: Cause | None = None
+
+
+def effective_order(snapshot: Snapshot, policy: UpdatePolicy) -> UpdateOrder:
+    """Return the policy's update order, or stop-first if tasks cannot overlap or share a node.
+
+    Policies written by earlier Skep versions have no order, which means stop-first.
+    """
+    if snapshot.has_single_writers or snapshot.excludes_successor(snapshot.service.task_revision):
+        return STOP_FIRST
+    return policy.order or STOP_FIRST
+
+
+def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate:
+    """Return a slot's progress in the update described by `status`."""
+    target, current = snapshot.service.task_revision, slot.current
+    if current.revision != target:
+        live = (task for task in slot.predecessors if task.is_wanted and not task.is_terminal)
+        # A canary task can be older than its slot's stable task without ever having served.
+        live = (task for task in live if snapshot.service.canary is None or is_running(task))
+        if any(task.revision == target for task in live):
+            return SlotUpdate(slot, Phase.REVERTIBLE)
+        # Leave a failed slot unchanged, since an old task may still be serving there.
+        phase = Phase.FAILED if slot.number in status.failed_slots else Phase.OUTDATED
+        return SlotUpdate(slot, phase)
+    if _is_from_earlier_update(slot, status):
+        return SlotUpdate(slot, Phase.OUTDATED)
+    if _is_untouched(slot, status):
+        return SlotUpdate(slot, Phase.DONE)
+    failure, cause = _failure(snapshot, slot, status)
+    # An earlier attempt in this slot may have failed.
+    if (handover := _hand_over_update(snapshot, slot, status)) is not None:
+        return handover
+    if failure or slot.number in status.failed_slots:
+        # A retry may have been prepared since then, and may still become healthy.
+        deadline_ns = _deadline_ns(snapshot, slot, status)
+        is_trying = not slot.is_serving and (not failure or _is_first_start(slot))
+        is_trying = is_trying and snapshot.now_ns < deadline_ns
+        recheck_at_ns = deadline_ns if is_trying else None
+        return SlotUpdate(
+            slot, Phase.FAILED, is_trying, recheck_at_ns=recheck_at_ns, reason=failure, cause=cause
+        )
+    if is_done(snapshot, current):
+        finished_at_ns = (
+            current.finished_at_ns if current.finished_at_ns is not None else snapshot.now_ns
+        )
+        return _healthy_update(snapshot, slot, finished_at_ns, status.policy.delay_ns, 0)
+    # An older task that is serving has already proven healthy, and is only being moved.
+    tasks = (task for task in (current, *slot.predecessors) if task.revision == target)
+    healthy = next(filter(is_running, tasks), None)
+    if healthy is not None:
+        healthy_at_ns = (
+            healthy.healthy_at_ns if healthy.healthy_at_ns is not None else snapshot.now_ns
+        )
+        policy = status.policy
+        return _healthy_update(snapshot, slot, healthy_at_ns, policy.delay_ns, policy.monitor_ns)
+    if _is_unplaceable(snapshot, slot):
+        return _unplaced_update(snapshot, slot)
+    deadline_ns = _deadline_ns(snapshot, slot, status)
+    if snapshot.now_ns >= deadline_ns:
+        limit_s = status.policy.healthy_deadline_ns / 1e9
+        detail = current.status.error or current.status.message or current.status.state.value
+        is_unready = current.status.is_unready
+        failure = "did not become ready within " if is_unready else "did not become healthy within "
+        reason = f"{_label(current)} {failure}{limit_s:g} s ({detail})"
+        return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
+    if current.pinned_node_id is not None and not _may_be_placed(current):
+        # The new revision has failed only if it does not fit on any other node either.
+        return SlotUpdate(slot, Phase.UNPLACED, recheck_at_ns=deadline_ns)
+    # A new slot is busy unless the scheduler has found no node for it.
+    is_busy = slot.was_ever_placed or not current.status.error
+    changing = SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=is_busy, recheck_at_ns=deadline_ns)
+    preparing = SlotUpdate(slot, Phase.PREPARING, recheck_at_ns=deadline_ns)
+    return preparing if is_held_back(snapshot, slot) else changing
+
+
+def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:
+    """Return the update state of a slot that is waiting for its old task to be stopped.
+
+    This applies if the new task is prepared, or can be scheduled only after the old task stops.
+    Return None for any other slot.
+    """
+    if _may_take_over(snapshot, slot):
+        return SlotUpdate(slot, Phase.PREPARED)
+    if not is_crowded(snapshot, slot):
+        return None
+    # There may be capacity for both once another slot's old task has stopped.
+    free_at_ns = _capacity_reassigned_at_ns(snapshot, slot) if status.may_stop_first else 0
+    if snapshot.now_ns < free_at_ns:
+        return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True, recheck_at_ns=free_at_ns)
+    return SlotUpdate(slot, Phase.CROWDED)
+
+
+def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
+    """Return the update state of a slot whose current task is unschedulable.
+
+    Another slot may have taken this slot's node and freed a different one. The slot therefore
+    counts as busy until the scheduler has reassigned the freed capacity.
+    """
+    if slot.current.pinned_node_id is not None:
+        return SlotUpdate(slot, Phase.UNPLACED)
+    free_at_ns = _capacity_reassigned_at_ns(snapshot, slot)
+    if slot.was_ever_placed and snapshot.now_ns < free_at_ns:
+        return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True, recheck_at_ns=free_at_ns)
+    return SlotUpdate(slot, Phase.UNPLACED)
+
+
+def _capacity_reassigned_at_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return the time by which capacity freed by stopping tasks will have been reassigned."""
+    finished_at_ns = snapshot.last_finished_at_ns
+    reassigned_at_ns = (
+        finished_at_ns + SCHEDULING_NS if finished_at_ns > slot.current.updated_at_ns else 0
+    )
+    return max(snapshot.all_stopped_at_ns, reassigned_at_ns)
+
+
+def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return whether the current task is waiting for the update to stop its predecessor.
+
+    The predecessor, which has a different revision, keeps serving until the current task is ready
+    and it is the slot's turn.
+    """
+    if len(slot.tasks) == 1:
+        return False
+    status, current = snapshot.service.update, slot.current
+    if status is None or current.desired_state is not DesiredState.READY:
+        return False
+    takes_place = status.may_stop_first and current.start_at_ns == REPLACE_IN_PLACE_NS
+    if not takes_place and effective_order(snapshot, status.policy) is not STOP_FIRST:
+        return False
+    return any(old.revision != current.revision for old in slot.predecessors)
+
+
+def is_crowded(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return whether the current task can be scheduled only after its predecessor stops.
+
+    Always False unless the update policy allows stop-first.
+    """
+    status, current = snapshot.service.update, slot.current
+    return (
+        len(slot.tasks) > 1
+        and status is not None
+        and (status.may_stop_first or effective_order(snapshot, status.policy) is STOP_FIRST)
+        and current.desired_state is DesiredState.RUNNING
+        and current.node_id is None
+        and bool(current.status.error)
+        and any(is_live(old) and old.revision != current.revision for old in slot.predecessors)
+        and can_place(snapshot, slot, current.revision)
+    )
+
+
+def _may_take_over(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return whether a held-back task may replace its predecessor now.
+
+    That is the case if the task is ready, or if no predecessor is serving.
+    """
+    current = slot.current
+    is_ready = (
+        current.status.state is TaskState.READY
+        and snapshot.loss_reason(current) is None
+        and (current.start_at_ns is None or current.start_at_ns <= snapshot.now_ns)
+    )
+    return is_held_back(snapshot, slot) and (is_ready or not slot.is_serving)
+
+
+def _is_first_start(slot: Slot) -> bool:
+    """Return whether the current task is the slot's first start attempt for this revision.
+
+    That is the case if all earlier attempts were rejected during preparation.
+    """
+    current = slot.current
+    is_starting = current.healthy_at_ns is None and not current.is_terminal
+    return is_starting and all(
+        task.status.state is TaskState.REJECTED for task in slot.chain if task is not current
+    )
+
+
+def is_kept_until_proven(snapshot: Snapshot, slot: Slot, old: Task) -> bool:
+    """Return whether a predecessor must keep running until the new revision has proven healthy.
+
+    This applies only to tasks without a health check. Otherwise, passing the check is sufficient.
+    """
+    status = snapshot.service.update
+    return (
+        status is not None
+        and status.is_unproven
+        and not snapshot.has_health_test
+        and slot.current.revision == snapshot.service.task_revision != old.revision
+        # If the current task must move, it already has a successor.
+        and snapshot.eviction_reason(slot.current) is None
+    )
+
+
+def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
+    """Return whether a revision is scheduled in the slot or would fit on its last node."""
+    if slot.current.node_id is not None and slot.current.revision == revision:
+        return True
+    last = next((task.node_id for task in reversed(slot.tasks) if task.node_id), None)
+    node_id = slot.current.pinned_node_id or last
+    return node_id is not None and snapshot.has_capacity(
+        node_id, replace(slot.current, revision=revision)
+    )
+
+
+def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return whether the current task is unschedulable for reasons unrelated to its revision.
+
+    This is the case if the previously scheduled revision would not fit either. It is also the case
+    for a pinned slot if its node is lost, or is full while other nodes have capacity.
+    """
+    current, revision = slot.current, slot.current.revision
+    if current.pinned_node_id is not None and snapshot.loss_reason(current) is not None:
+        return True
+    if _may_be_placed(current):
+        return False
+    if current.pinned_node_id is not None and is_placed_elsewhere(snapshot, current):
+        return True
+    previous_tasks = (
+        task for task in reversed(slot.tasks) if task.revision != revision and task.node_id
+    )
+    previous_revision = next(
+        (task.revision for task in previous_tasks), snapshot.base_task_revision or revision
+    )
+    return not any(can_place(snapshot, slot, number) for number in (revision, previous_revision))
+
+
+def _may_be_placed(task: Task) -> bool:
+    """Return whether a task has a node, or the scheduler has not tried to place it yet."""
+    return task.node_id is not None or not task.status.error
+
+
+def is_placed_elsewhere(snapshot: Snapshot, waiting: Task) -> bool:
+    """Return whether other nodes have accepted tasks of the same revision as this pinned task."""
+    return waiting.revision in snapshot.placed_revisions
+
+
+def last_rejected_task(slot: Slot) -> Task | None:
+    """Return the latest task in a pinned slot that the node failed to prepare.
+
+    Return None if the slot is not pinned, or if the node has started another task of the same
+    revision.
+    """
+    target_tasks = [task for task in slot.tasks if task.revision == slot.target]
+    rejected = [task for task in target_tasks if task.status.state is TaskState.REJECTED]
+    started = (TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED)
+    if slot.current.pinned_node_id is None or any(
+        task.status.state in started for task in target_tasks
+    ):
+        return None
+    return rejected[-1] if rejected else None
+
+
+def _is_from_earlier_update(slot: Slot, status: UpdateStatus) -> bool:
+    """Return whether the current task failed or terminated before this update started.
+
+    An earlier update may have used the same revision, and each update gets a fresh attempt.
+    """
+    current = slot.current
+    if not is_given_up(current) or current.created_at_ns >= status.started_at_ns:
+        return False
+    has_failed = current.status.state in (TaskState.FAILED, TaskState.REJECTED)
+    return current is not slot.tasks[-1] or has_failed
+
+
+def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
+    """Return whether a rollback can skip a slot because it still runs the restored revision."""
+    if status.state is not UpdateState.ROLLBACK_STARTED:
+        return False
+    if slot.current.created_at_ns < status.started_at_ns:
+        return True
+    # The current task may continue a chain of replacements that started before the rollback. The
+    # chain does not count if it had already terminated by then, or if it ran alongside a task of
+    # another revision.
+    alive = {task.id: task for task in slot.tasks if _was_alive(task, status.started_at_ns)}
+    follows_one = any(task.id in alive for task in slot.chain)
+    return follows_one and all(task.revision == slot.current.revision for task in alive.values())
+
+
+def _was_alive(task: Task, at_ns: int) -> bool:
+    return task.created_at_ns < at_ns and (
+        task.finished_at_ns is None or task.finished_at_ns >= at_ns
+    )
+
+
+def _healthy_update(
+    snapshot: Snapshot, slot: Slot, since_ns: int, delay_ns: int, monitor_ns: int
+) -> SlotUpdate:
+    """Return the state of a slot that has been healthy since `since_ns`.
+
+    The slot is busy for `delay_ns` and monitored for `monitor_ns`.
+    """
+    free_at_ns, stable_at_ns = since_ns + delay_ns, since_ns + monitor_ns
+    return SlotUpdate(
+        slot,
+        Phase.DONE,
+        is_busy=snapshot.now_ns < free_at_ns,
+        is_monitored=snapshot.now_ns < stable_at_ns,
+        recheck_at_ns=min(
+            (at for at in (free_at_ns, stable_at_ns) if at > snapshot.now_ns), default=None
+        ),
+    )
+
+
+def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[str, Cause | None]:
+    """Return the message and cause of the update's failure in a slot, or ("", None)."""
+    for task in slot.tasks:
+        is_target = task.revision == snapshot.service.task_revision
+        finished_at_ns = task.finished_at_ns if task.finished_at_ns is not None else snapshot.now_ns
+        if (
+            is_target
+            and finished_at_ns >= status.started_at_ns
+            and _exited_early(snapshot, task, status)
+        ):
+            detail = task.status.error or task.status.message or task.status.state.value
+            return f"{_label(task)}: {detail}", task.status.cause
+    current = slot.current
+    if is_given_up(current) and current.status.state in (TaskState.FAILED, TaskState.REJECTED):
+        reason = current.status.error or current.status.state.value
+        return f"{_label(current)}: {reason}", current.status.cause
+    return "", None
+
+
+def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
+    """Return whether a task exited before becoming healthy, or within the monitor period.
+
+    A task that has become unhealthy counts too. It will exit soon, but possibly after the monitor
+    period.
+    """
+    has_exited = task.status.state in (TaskState.FAILED, TaskState.REJECTED) or (
+        task.status.state is TaskState.COMPLETE and not is_done(snapshot, task)
+    )
+    is_unhealthy = (
+        task.is_wanted and task.status.state is TaskState.RUNNING and not is_running(task)
+    )
+    if not has_exited and not (is_unhealthy and task.unhealthy_at_ns is not None):
+        return False
+    failed_at_ns = task.unhealthy_at_ns if task.unhealthy_at_ns is not None else task.finished_at_ns
+    if task.healthy_at_ns is None or failed_at_ns is None:
+        return True
+    return failed_at_ns - task.healthy_at_ns < status.policy.monitor_ns
+
+
+def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
+    """Return the deadline for a slot to become healthy before it counts as failed.
+
+    The timeout starts when this update first changed the slot, but not before the old task has
+    stopped.
+    """
+    current = slot.current
+    since_ns, stop_ns = status.started_at_ns, 0
+    if current.healthy_at_ns is not None:
+        failed_at_ns = next(
+            (at for at in (current.unhealthy_at_ns, current.finished_at_ns) if at is not None), None
+        )
+        unready_at_ns = 0 if current.status.is_ready else current.ready_changed_at_ns
+        since_ns = max(since_ns, failed_at_ns or unready_at_ns or current.updated_at_ns)
+    else:
+        attempts = itertools.takewhile(
+            lambda task: task.healthy_at_ns is None, reversed(slot.chain)
+        )
+        # Ignore attempts from before the update was resumed, since it reached the slot later.
+        created = (
+            task.created_at_ns for task in attempts if task.created_at_ns >= status.started_at_ns
+        )
+        since_ns = max(min(created, default=since_ns), _unresponsive_until_ns(snapshot, slot))
+    since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot), _stopped_at_ns(snapshot, slot))
+    since_ns = max(since_ns, snapshot.service.hold_ended_at_ns)
+    is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
+    for task in slot.tasks:
+        if task.revision != current.revision and task.finished_at_ns is not None:
+            since_ns = max(since_ns, task.finished_at_ns)
+        # Allow as much time for preparation as if the predecessor were stopping concurrently.
+        is_retained = is_waiting and task.is_wanted and task is not current
+        if is_retained or snapshot.is_stopping(task):
+            since_ns = max(since_ns, task.updated_at_ns)
+            stop_ns = max(stop_ns, snapshot.stop_bound_ns(task))
+    start_ns = snapshot.start_bound_ns(current) + status.policy.healthy_deadline_ns
+    return since_ns + stop_ns + start_ns
+
+
+def _unresponsive_until_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return when a slot's nodes were last unresponsive, which is not its revision's fault."""
+    if snapshot.is_on_unresponsive_node(slot.current):
+        return snapshot.now_ns
+    nodes = (snapshot.nodes.get(task.node_id) for task in slot.chain if task.node_id)
+    return max((node.unresponsive_until_ns for node in nodes if node), default=0)
+
+
+def _nodes_changed_at_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return when a node of a slot under a disruption budget last changed, or 0 for other slots.
+
+    Such an update may wait for a lost or drained node for any length of time.
+    """
+    return max(map(snapshot.node_changed_at_ns, slot.tasks)) if snapshot.budget() else 0
+
+
+def _stopped_at_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return when a slot under a disruption budget last stopped a healthy task, or else 0.
+
+    The successor in a restart or move may have been waiting for the budget until then.
+    """
+    stopped = (t for t in slot.tasks if t.status.state is TaskState.SHUTDOWN and t.healthy_at_ns)
+    return max((t.finished_at_ns or 0 for t in stopped), default=0) if snapshot.budget() else 0
+
+
+def _label(task: Task) -> str:
+    return f"task {task.name} ({task.id[:12]})"

@@ -1,0 +1,394 @@
+"""Keeps the slots of a replicated or global service running.
+
+The orchestrator calls `reconcile` whenever the service, one of its tasks, or one of their nodes
+changes. Each pass:
+
+1. Removes surplus slots and creates missing slots (`desired_slots`).
+2. Takes the next step of an update or rollback (`rollout`).
+3. Restarts, moves or replaces tasks in all other slots.
+4. Defers the stops that would exceed the disruption budget (`disruptions`).
+
+During a canary or blue-green release, these steps run once for each revision (`canary`).
+
+No state is kept between passes. Step 3 depends on the slot's current task (see `slots`):
+
+- A running task is left alone, unless its node is lost or it must be evicted.
+- A terminated task is replaced according to the restart policy. Eviction does not count as an
+  attempt.
+- A task that exited and is no longer desired has exhausted the restart policy. It is not replaced
+  until the spec changes.
+
+If a task's node is lost, the task is replaced immediately but remains desired until its successor
+is healthy. If the node recovers first, the task is kept and the successor is stopped. A task that
+is evicted from a healthy node (drained, or no longer eligible) also runs until its successor is
+healthy. Only on a drained node is it stopped without a successor, after a deadline. A task that
+forbids overlap (`Snapshot.forbids_overlap`) stops as soon as its successor is prepared.
+
+A replacement waits with desired state READY until its predecessor has stopped and the restart delay
+has elapsed. Unless the predecessor forbids overlap, the wait has a timeout, so that an unresponsive
+node cannot block the slot.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterable, Mapping
+
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import UpdateOrder
+from skep.manager.database.store.core.command import COMMAND_CHANGES_LIMIT
+from skep.manager.orchestration.orchestrator.core.canary import (
+    Track,
+    advance_canary,
+    split_tracks,
+    stop_retired,
+)
+from skep.manager.orchestration.orchestrator.core.desired_slots import (
+    DesiredSlots,
+    desired_slots,
+    revision_for_new_slots,
+)
+from skep.manager.orchestration.orchestrator.core.disruptions import enforce_budget
+from skep.manager.orchestration.orchestrator.core.eviction import (
+    build_successor,
+    cancel_move,
+    is_moving,
+    move_deadline_ns,
+    move_slot,
+    replace_lost,
+)
+from skep.manager.orchestration.orchestrator.core.holds import stop_held_slots
+from skep.manager.orchestration.orchestrator.core.plan import Plan
+from skep.manager.orchestration.orchestrator.core.progress import (
+    effective_order,
+    is_held_back,
+    is_kept_until_proven,
+)
+from skep.manager.orchestration.orchestrator.core.restart import (
+    OTHER_SERVICE_RECHECK_NS,
+    continue_restart,
+    mark_steady_when_due,
+    may_restart,
+    next_start_at_ns,
+    start_when_due,
+)
+from skep.manager.orchestration.orchestrator.core.rollout import UpdateStep, advance_update
+from skep.manager.orchestration.orchestrator.core.slots import (
+    Slot,
+    is_done,
+    is_progressing,
+    is_running,
+    is_up_to_date,
+    slots_of,
+)
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.services.demand import awaits_wake
+
+# At most this many fit into one transaction. The next pass creates the rest.
+CREATED_LIMIT = COMMAND_CHANGES_LIMIT
+
+
+def reconcile(snapshot: Snapshot) -> Plan:
+    """Compute the next changes for a service.
+
+    Any change takes precedence over rebalancing, and first removes the provisional tasks.
+    """
+    plan = _reconcile(snapshot)
+    if snapshot.provisional and not plan.is_empty:
+        plan = Plan()
+        for task in snapshot.provisional:
+            plan.decide().discard_provisional(task, "the service is changing")
+    return plan
+
+
+def _reconcile(snapshot: Snapshot) -> Plan:
+    plan = Plan(budget_wait="" if snapshot.service.budget_wait else None)
+    if snapshot.service.is_removing:
+        for task in snapshot.tasks:
+            if task.desired_state is not DesiredState.REMOVE:
+                plan.decide().set_desired(task, DesiredState.REMOVE, "service removed")
+        return plan
+    if snapshot.service.queued_at_ns is not None:
+        return _wait_for_turn(snapshot, snapshot.service.queued_at_ns)
+    if snapshot.service.is_stopped:
+        for task in snapshot.tasks:
+            if task.is_wanted:
+                plan.decide().set_desired(task, DesiredState.SHUTDOWN, "service stopped")
+        return plan
+    if stop_retired(snapshot, plan) or awaits_wake(snapshot.service):
+        return plan
+    canary = snapshot.service.canary
+    if canary is not None and canary.phase.keeps_stable:
+        return _reconcile_canary(snapshot, *split_tracks(snapshot, canary), plan)
+    slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
+    return _reconcile_track(Track(snapshot, slots, desired_slots(snapshot, slots)), plan)
+
+
+def _reconcile_canary(snapshot: Snapshot, stable: Track, canary: Track, plan: Plan) -> Plan:
+    """Reconcile both revisions of a release. Only the stable one has a disruption budget."""
+    advance_canary(snapshot, canary, plan)
+    if plan.rollback_reason is None:
+        unlimited = dataclasses.replace(canary.snapshot, budget=lambda: None)
+        _reconcile_track(stable, plan)
+        _reconcile_track(dataclasses.replace(canary, snapshot=unlimited), plan)
+        plan.is_settled = False
+    return plan
+
+
+def _reconcile_track(track: Track, plan: Plan) -> Plan:
+    snapshot, slots, desired = track.snapshot, track.slots, track.desired
+    retained = desired.retained
+    _remove_surplus(slots, desired, plan)
+    _create_missing(snapshot, desired, plan)
+    step = (
+        UpdateStep(stop_held_slots(snapshot, retained, plan))
+        if snapshot.service.holds
+        else advance_update(snapshot, retained, desired.count, plan)
+    )
+    if plan.rollback_reason is not None:
+        # The next pass uses the rolled-back spec, so do not start anything for the current spec.
+        return Plan(update=plan.update, rollback_reason=plan.rollback_reason)
+    # Most slots need no action.
+    unconverged = [slot for slot in retained.values() if not _is_converged(snapshot, slot)]
+    moving = sum(1 for slot in unconverged if is_moving(snapshot, slot))
+    for slot in unconverged:
+        if slot.number not in step.handled:
+            moving += _reconcile_slot(snapshot, slot, plan, moving)
+    enforce_budget(snapshot, plan)
+    if step.completed is not None and not plan.decisions:
+        # Don't complete the update while decisions remain. They may not all fit into this pass, and
+        # a slot left over from them would get a task of the old revision.
+        plan.update = step.completed
+    plan.is_settled = _is_settled(snapshot, retained, unconverged, plan)
+    return plan
+
+
+def _wait_for_turn(snapshot: Snapshot, queued_at_ns: int) -> Plan:
+    """Delay a stop, start or restart until it is the service's turn, or the deadline has passed."""
+    is_overdue = snapshot.now_ns >= queued_at_ns + snapshot.spec.update.healthy_deadline_ns
+    if is_overdue or not snapshot.queue_blocker():
+        # Act in the same transaction. Until then, stopped tasks look like slots that gave up.
+        service = replace(snapshot.service, queued_at_ns=None)
+        plan = _reconcile(dataclasses.replace(snapshot, service=service))
+        plan.is_dequeued, plan.is_settled = True, False
+        return plan
+    return Plan(recheck_at_ns=snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
+
+
+def _is_converged(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return whether a slot has exactly one task, and that task is up to date and healthy."""
+    return len(slot.tasks) == 1 and is_up_to_date(snapshot, slot.tasks[0])
+
+
+def _is_settled(
+    snapshot: Snapshot, retained: Mapping[int, Slot], unconverged: Iterable[Slot], plan: Plan
+) -> bool:
+    """Return whether routine task status changes can be ignored after this plan is written.
+
+    This requires that no task is waiting for another task or for an update, and that the plan only
+    creates initial tasks that can start immediately. `unconverged` lists the retained slots that
+    have not converged.
+    """
+    if plan.update is not None or plan.recheck_at_ns is not None or snapshot.service.holds:
+        return False
+    for decision in plan.decisions:
+        if decision.updated:
+            return False
+        if any(task.slot in retained or not is_progressing(task) for task in decision.created):
+            return False
+    status = snapshot.service.update
+    is_changing = status is not None and (status.state.is_active or status.state.is_paused)
+    max_per_node = snapshot.spec.task.placement.max_replicas_per_node
+    return (
+        not is_changing
+        and max_per_node is None
+        and all(slot.needs_no_action for slot in unconverged)
+    )
+
+
+# ------------------------------------------------------------------------ slot membership
+
+
+def _remove_surplus(slots: Mapping[int, Slot], desired: DesiredSlots, plan: Plan) -> None:
+    """Remove the slots that the service shouldn't have."""
+    for number, reason in desired.surplus.items():
+        for task in slots[number].tasks:
+            # Make a separate decision for each task, oldest first. If they do not all fit into the
+            # transaction, the slot keeps its latest task until the next pass.
+            plan.decide().set_desired(task, DesiredState.REMOVE, reason)
+
+
+def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> None:
+    """Create the first task of each missing slot."""
+    for number, node_id in itertools.islice(desired.missing.items(), CREATED_LIMIT):
+        new = snapshot.new_task(number, revision_for_new_slots(snapshot), node_id)
+        if any(map(snapshot.must_await_exit, snapshot.blockers(new))):
+            new = replace(new, desired_state=DesiredState.READY)
+        plan.decide().create(new, "slot is empty")
+
+
+# ------------------------------------------------------------------------------ one slot
+
+
+def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> int:
+    """Take the first applicable step for one slot, leaving any others to the next pass.
+
+    `moving` is the number of slots that are already moving to another node. Return 1 if this slot
+    starts moving, or 0 otherwise.
+    """
+    if continue_restart(snapshot, slot, plan) or cancel_move(snapshot, slot, plan):
+        return 0
+    current = slot.current
+    status = snapshot.service.update
+    if is_held_back(snapshot, slot) and status is not None and status.state.is_paused:
+        # The update is paused, so the slot keeps its serving task.
+        plan.decide().set_desired(current, DesiredState.SHUTDOWN, "the update is paused")
+        return 0
+    if _stop_predecessors(snapshot, slot, plan):
+        return 0
+    if current.is_terminal:
+        _replace_terminated(snapshot, slot, plan)
+        return 0
+    if not current.is_wanted:
+        # The current task is stopping and its replacement is gone, so create another one.
+        plan.decide().create(build_successor(snapshot, slot), "predecessor is stopping")
+        return 0
+    loss = snapshot.loss_reason(current)
+    if loss is not None:
+        replace_lost(snapshot, slot, loss, plan)
+        return 0
+    reason = snapshot.eviction_reason(current)
+    if reason is not None:
+        return move_slot(snapshot, slot, reason, plan, moving)
+    if current.desired_state is DesiredState.READY and not is_held_back(snapshot, slot):
+        start_when_due(snapshot, current, snapshot.blockers(current), plan)
+    elif current.steady_after_ns and is_running(current):
+        mark_steady_when_due(current, snapshot.now_ns, plan)
+    return 0
+
+
+def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
+    """Stop predecessors once the current task is healthy, or if they cannot keep running.
+
+    Return whether any task was marked to stop. If so, later passes start nothing in the slot until
+    that task has stopped.
+    """
+    current, is_changed = slot.current, False
+    for old in slot.predecessors:
+        is_succeeded = is_running(current) and snapshot.loss_reason(current) is None
+        if is_succeeded and not is_kept_until_proven(snapshot, slot, old):
+            reason = "its successor is healthy"
+        elif old.is_terminal:
+            reason = f"terminated: {old.status.state.value}"
+        elif (loss := snapshot.loss_reason(old)) is not None:
+            if current.revision == old.revision or _is_start_first(snapshot):
+                if old.lost_at_ns is None:
+                    plan.decide().mark_lost(old, snapshot.now_ns, loss)
+                continue
+            reason = loss
+        elif (misplaced := snapshot.eviction_reason(old)) is not None:
+            if current.revision != old.revision and not _is_late_update(snapshot, slot):
+                # To move, the old task needs a successor of the same revision. During an update,
+                # wait for the outcome. Afterward, drop a replacement that never became healthy.
+                status = snapshot.service.update
+                if status is None or not status.state.is_active:
+                    plan.decide().set_desired(
+                        current, DesiredState.SHUTDOWN, "its predecessor must move"
+                    )
+                    return True
+                continue
+            must_stop = _early_stop_reason(snapshot, slot, old, plan)
+            if not must_stop:
+                continue
+            reason = f"{misplaced}, and {must_stop}"
+        else:
+            continue
+        plan.decide().set_desired(old, DesiredState.SHUTDOWN, reason)
+        is_changed = True
+    return is_changed
+
+
+def _early_stop_reason(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) -> str:
+    """Return why an evicted task must stop before its successor is healthy, or "" to keep it."""
+    is_ready = slot.current.status.state is TaskState.READY
+    if snapshot.forbids_overlap(old) and is_ready and snapshot.loss_reason(slot.current) is None:
+        return "its successor is ready"
+    if not snapshot.is_draining(old):
+        # An incorrect constraint may match no nodes, and must not take down the whole service.
+        return ""
+    if snapshot.is_held_on_drained_node(old):
+        # No successor can start elsewhere, so waiting would only delay the operator.
+        return "its data cannot move"
+    reboot = snapshot.nodes[old.node_id or NodeId("")].reboot
+    if reboot and reboot.may_stop_tasks and not slot.current.node_id and slot.current.status.error:
+        return "no other node can run it during the reboot"
+    deadline_ns = move_deadline_ns(snapshot, slot, old)
+    if snapshot.now_ns < deadline_ns:
+        plan.recheck(deadline_ns)
+        return ""
+    return "no successor became healthy in time"
+
+
+def _is_late_update(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return whether the current task is a delayed update of a slot that was unschedulable.
+
+    In that case, updating the slot also moves it to another node.
+    """
+    status, current = snapshot.service.update, slot.current
+    return (
+        status is not None
+        and not status.state.is_paused
+        and current.revision == snapshot.service.task_revision
+        and slot.number not in status.failed_slots
+        and (current.node_id is None or not status.state.is_active)
+    )
+
+
+def _is_start_first(snapshot: Snapshot) -> bool:
+    status = snapshot.service.update
+    policy = snapshot.spec.update if status is None else status.policy
+    return effective_order(snapshot, policy) is UpdateOrder.START_FIRST
+
+
+def _replace_terminated(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
+    """Replace a terminated task, unless the restart policy is exhausted."""
+    old = slot.current
+    new = _replacement(snapshot, slot)
+    if not old.is_wanted and new is None:
+        return
+    is_restart = new is not None and new.attempt > old.attempt
+    if is_restart and old.start_at_ns is not None and snapshot.now_ns < old.start_at_ns:
+        # The task failed during preparation, before its restart delay had elapsed.
+        plan.recheck(old.start_at_ns)
+        return
+    decision = plan.decide()
+    if old.is_wanted:
+        decision.set_desired(old, DesiredState.SHUTDOWN, f"terminated: {old.status.state.value}")
+    if new is None:
+        decision.notes.append(f"task={old.id} slot={old.name} why=restart policy exhausted")
+        return
+    reason = f"restart, attempt {new.attempt}" if new.attempt > old.attempt else "not a failure"
+    decision.create(new, reason)
+
+
+def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
+    """Build the replacement for a terminated task, or return None if the policy is exhausted."""
+    old, policy = slot.current, snapshot.spec.task.restart
+    if old.is_done and is_done(snapshot, old):
+        return None
+    must_leave = snapshot.loss_reason(old) is not None or snapshot.eviction_reason(old) is not None
+    if old.status.state is TaskState.ORPHANED or (old.is_wanted and must_leave):
+        return build_successor(snapshot, slot, attempt=old.attempt)
+    if old.status.state is TaskState.SHUTDOWN:
+        # The task was stopped externally, which may happen again, so apply the restart delay.
+        start_at_ns = (
+            next_start_at_ns(policy, slot.chain, snapshot.now_ns) if old.is_wanted else None
+        )
+        return build_successor(snapshot, slot, attempt=old.attempt, start_at_ns=start_at_ns)
+    if not may_restart(policy, slot.chain, snapshot.now_ns):
+        return None
+    at_ns = next_start_at_ns(policy, slot.chain, snapshot.now_ns)
+    return build_successor(snapshot, slot, attempt=old.attempt + 1, start_at_ns=at_ns)

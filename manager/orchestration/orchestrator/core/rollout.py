@@ -1,0 +1,416 @@
+"""Rolling updates and rollbacks.
+
+Tasks are replaced a few slots at a time until all slots have the target revision. `reconcile` calls
+`advance_update` in every pass over a service, after determining the service's slots and before
+restarting or moving individual tasks. Each call:
+
+1. Determines the progress of each slot (`progress`).
+2. Records failed slots, and pauses or rolls back if there are too many.
+3. Records whether the new revision has proven healthy.
+4. Updates as many additional slots as the policy allows.
+5. Returns the final status once every slot is updated.
+
+All of this is derived from the tasks. The service's update status stores only what cannot be
+derived, such as which slots failed.
+
+While an update is in progress or paused, slots that it has not reached keep their revision even if
+their task is replaced for another reason. An unproven revision is therefore never rolled out faster
+than the policy allows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import DesiredState
+from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
+from skep.manager.orchestration.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
+from skep.manager.orchestration.orchestrator.core.member_order import (
+    deferred_leader_slot,
+    find_stranded,
+    find_unreachable,
+)
+from skep.manager.orchestration.orchestrator.core.plan import Plan
+from skep.manager.orchestration.orchestrator.core.progress import (
+    HELD_BACK,
+    REPLACE_IN_PLACE_NS,
+    Phase,
+    SlotUpdate,
+    effective_order,
+    is_crowded,
+    is_held_back,
+    last_rejected_task,
+    slot_update,
+)
+from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up, is_running
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+
+# Maximum number of slots named in a message. The status lists all of them.
+NAMED_LIMIT = 5
+# How often to re-check whether a slot can be placed.
+PLACEMENT_RECHECK_NS = 10 * SECOND_NS
+
+
+@dataclass(frozen=True)
+class UpdateStep:
+    """The result of advancing an update by one pass."""
+
+    handled: frozenset[int] = frozenset()
+    """Slots that must not be changed again in this pass."""
+    completed: UpdateStatus | None = None
+    """Final status of the update, to be written if the pass changes nothing else."""
+
+
+def advance_update(
+    snapshot: Snapshot, slots: Mapping[int, Slot], count: int, plan: Plan
+) -> UpdateStep:
+    """Take the next step of the service's update or rollback.
+
+    `count` is the desired number of slots. After the update completes, slots that could not be
+    placed are still updated once there is capacity.
+    """
+    status = snapshot.service.update
+    if status is None or status.state.is_paused:
+        return UpdateStep()
+    if not status.state.is_active:
+        return _update_late_slots(snapshot, status, slots, plan)
+    updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
+    status = _with_failures(status, updates)
+    if _has_failed(status, updates, count):
+        plan.update, plan.rollback_reason = _handle_failure(snapshot, status, updates)
+        return UpdateStep()
+    status = _with_proof(snapshot, status, updates)
+    created = count - len(slots)
+    changed = _update_next_slots(snapshot, status, updates, plan, created)
+    for update in updates:
+        if update.recheck_at_ns is not None and update.recheck_at_ns > snapshot.now_ns:
+            plan.recheck(update.recheck_at_ns)
+    if status != snapshot.service.update:
+        plan.update = status
+    is_complete = not changed and _is_complete(snapshot, updates, count)
+    waiting = {
+        update.slot.number
+        for update in updates
+        if update.phase is Phase.OUTDATED and is_given_up(update.slot.current)
+    }
+    handled = frozenset(changed | waiting)
+    return UpdateStep(handled, _completed_status(snapshot, status) if is_complete else None)
+
+
+def _update_late_slots(
+    snapshot: Snapshot, status: UpdateStatus, slots: Mapping[int, Slot], plan: Plan
+) -> UpdateStep:
+    if not any(is_held_back(snapshot, s) or is_crowded(snapshot, s) for s in slots.values()):
+        return UpdateStep()
+    updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
+    return UpdateStep(frozenset(_hand_over(snapshot, status, updates, plan)))
+
+
+# ---------------------------------------------------------------------------- overall status
+
+
+def _with_failures(status: UpdateStatus, updates: list[SlotUpdate]) -> UpdateStatus:
+    present = {update.slot.number for update in updates}
+    failed = {update.slot.number for update in updates if update.phase is Phase.FAILED}
+    failed_slots = tuple(sorted(failed | (set(status.failed_slots) & present)))
+    return (
+        status
+        if failed_slots == status.failed_slots
+        else replace(status, failed_slots=failed_slots)
+    )
+
+
+def _with_proof(
+    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
+) -> UpdateStatus:
+    """Return the update status, marked as proven if the first updated slots have succeeded.
+
+    A slot succeeds by passing its health check or, if it has none, by running for the monitor
+    period.
+    """
+    if not status.is_unproven:
+        return status
+    done = [update for update in updates if update.phase is Phase.DONE]
+    is_late = any(update.phase is Phase.IN_FLIGHT and update.is_busy for update in updates)
+    is_monitored = not snapshot.has_health_test and any(update.is_monitored for update in done)
+    return replace(status, is_proven=True) if done and not is_late and not is_monitored else status
+
+
+def _has_failed(status: UpdateStatus, updates: list[SlotUpdate], count: int) -> bool:
+    if not status.failed_slots or status.policy.failure_action is FailureAction.CONTINUE:
+        return False
+    failed = set(status.failed_slots) - _excused_slots(updates)
+    return len(failed) / max(count, 1) > status.policy.max_failure_ratio
+
+
+def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
+    """Return a global service's slots whose failure is caused by the node, not the revision.
+
+    These are slots on nodes that cannot prepare the new revision while other nodes can. A single
+    rejection is tolerated until the result on a second node shows whether the revision is at fault.
+    """
+    rejected = {
+        update.slot.number for update in updates if last_rejected_task(update.slot) is not None
+    }
+    phases = {update.phase for update in updates}
+    pending_phases = phases & {Phase.OUTDATED, Phase.CROWDED, Phase.IN_FLIGHT, *HELD_BACK}
+    is_excused = Phase.DONE in phases or (len(rejected) == 1 and pending_phases)
+    return rejected if is_excused else set()
+
+
+def _handle_failure(
+    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
+) -> tuple[UpdateStatus, str | None]:
+    """Return the status of a failed update, and the rollback reason if the policy requires one."""
+    reasons = [update.reason for update in updates if update.reason]
+    subjects = "; ".join(reasons[:NAMED_LIMIT]) or f"slots {_failed_slot_names(snapshot, status)}"
+    reason = f"failure or early termination of {subjects}"
+    cause = next((update.cause for update in updates if update.cause is not None), None)
+    status = replace(status, reason=reason, cause=cause)
+    explanation = f"due to {reason}"
+    if status.state is UpdateState.ROLLBACK_STARTED:
+        paused, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {explanation}"
+    else:
+        paused, message = UpdateState.PAUSED, f"update paused {explanation}"
+        if status.policy.failure_action is FailureAction.ROLLBACK:
+            return status, f"update rolled back {explanation}"
+    return replace(status, state=paused, message=message, finished_at_ns=snapshot.now_ns), None
+
+
+def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> bool:
+    if len(updates) < count:
+        return False
+    waiting = (Phase.OUTDATED, Phase.REVERTIBLE, *HELD_BACK, Phase.IN_FLIGHT)
+    if any(
+        update.phase in waiting or (update.recheck_at_ns or 0) > snapshot.now_ns
+        for update in updates
+    ):
+        return False
+    if any(update.phase is Phase.DONE for update in updates):
+        return True
+    # No slot runs the new revision yet, so unscheduled slots must still be tried.
+    unplaced = [update.slot for update in updates if update.phase is Phase.UNPLACED]
+    return not any(slot.was_ever_placed for slot in unplaced)
+
+
+def _completed_status(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
+    if status.state is UpdateState.ROLLBACK_STARTED:
+        state, message = UpdateState.ROLLBACK_COMPLETED, "rollback completed"
+        if status.message:
+            message = f"{message} ({status.message})"
+    else:
+        state, message = UpdateState.COMPLETED, "update completed"
+    if status.failed_slots:
+        failed = f"failed slots: {_failed_slot_names(snapshot, status)}"
+        message = f"{message}; {failed}"
+        status = replace(status, reason="; ".join(filter(None, (status.reason, failed))))
+    return replace(status, state=state, message=message, finished_at_ns=snapshot.now_ns)
+
+
+def _failed_slot_names(snapshot: Snapshot, status: UpdateStatus) -> str:
+    """Return the names of the failed slots, for display."""
+    names = {task.slot: task.slot_name for task in snapshot.tasks}
+    more = ", ..." if len(status.failed_slots) > NAMED_LIMIT else ""
+    return ", ".join(names.get(n, str(n)) for n in status.failed_slots[:NAMED_LIMIT]) + more
+
+
+# ----------------------------------------------------------------------------- next steps
+
+
+def _update_next_slots(
+    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate], plan: Plan, created: int
+) -> set[int]:
+    """Update as many slots as the policy allows, and return the changed slot numbers.
+
+    `created` is the number of new slots in this pass. They serve as canaries before any serving
+    task is replaced.
+    """
+    changed: set[int] = set()
+    for update in updates:
+        if update.phase is Phase.REVERTIBLE:
+            _revert(snapshot, update.slot, plan)
+            changed.add(update.slot.number)
+    outdated = [update.slot for update in updates if update.phase is Phase.OUTDATED]
+    for slot in outdated:
+        if not slot.was_ever_placed:
+            # The slot has no running task to lose, and it may need the capacity that updating other
+            # slots frees.
+            _update_slot(snapshot, slot, status.policy, plan)
+            changed.add(slot.number)
+    leader = deferred_leader_slot(snapshot, updates)
+    unreachable = find_unreachable(snapshot, outdated)
+    if unreachable:
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
+    skipped = {leader, *changed, *unreachable}
+    remaining = [slot for slot in outdated if slot.number not in skipped]
+    on_trial = created if status.is_unproven else 0
+    handed_over = _hand_over(snapshot, status, updates, plan, on_trial)
+    changed |= handed_over
+    budget = _free_parallelism(status, updates, len(handed_over) + on_trial)
+    if status.state is UpdateState.ROLLBACK_STARTED:
+        # Slots that the failed update took down are restored regardless of parallelism.
+        down = sum(1 for slot in remaining if not slot.is_serving)
+        budget = None if budget is None else max(budget, down)
+    held_back = sum(1 for item in updates if item.phase in HELD_BACK and item.slot.number != leader)
+    chosen = _next_slots(snapshot, status.policy, remaining, budget, held_back - len(handed_over))
+    chosen += find_stranded(snapshot, status, remaining)
+    for slot in {slot.number: slot for slot in chosen}.values():
+        _update_slot(snapshot, slot, status.policy, plan)
+        changed.add(slot.number)
+    return changed
+
+
+def _next_slots(
+    snapshot: Snapshot,
+    policy: UpdatePolicy,
+    outdated: list[Slot],
+    budget: int | None,
+    preparing: int,
+) -> list[Slot]:
+    """Choose which outdated slots to update next.
+
+    Slots that are not serving come first, and slots that will be removed come last. With
+    stop-first, up to `parallelism` serving slots are also prepared in advance, including the
+    `preparing` slots that already are. They keep serving until their turn.
+    """
+    down: list[Slot] = []
+    serving: list[Slot] = []
+    leaving: list[Slot] = []
+    for slot in outdated:
+        is_unfit = _unfit_reason(snapshot, slot) is not None
+        (leaving if is_unfit else serving if slot.is_serving else down).append(slot)
+    if effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
+        return [*down, *serving, *leaving][: None if budget is None else max(budget - preparing, 0)]
+    ahead = serving[: max(policy.parallelism - preparing, 0)] if policy.parallelism else serving
+    return (down if serving or preparing else [*down, *leaving])[:budget] + ahead
+
+
+def _hand_over(
+    snapshot: Snapshot,
+    status: UpdateStatus,
+    updates: list[SlotUpdate],
+    plan: Plan,
+    handled: int = 0,
+) -> set[int]:
+    """Stop the old tasks that have a ready successor, and return the changed slot numbers.
+
+    The policy's parallelism applies, minus the `handled` slots that this pass has already changed.
+    """
+    held_back = [update.slot for update in updates if is_held_back(snapshot, update.slot)]
+    if any(slot.current.node_id is None for slot in held_back):
+        # Nothing notifies us when other services free capacity.
+        plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
+    for slot in held_back:
+        if (slot.current.start_at_ns or 0) > snapshot.now_ns:
+            plan.recheck(slot.current.start_at_ns or 0)
+    crowded = [update.slot for update in updates if update.phase is Phase.CROWDED]
+    for slot in crowded:
+        _replace_crowded(snapshot, slot, plan)
+    leader = deferred_leader_slot(snapshot, updates)
+    if leader is not None:
+        # It may be waiting for another service, whose progress does not trigger a pass.
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
+    due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number != leader]
+    # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
+    blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
+    due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked))
+    budget = _free_parallelism(status, updates, handled)
+    if budget is not None and status.state is UpdateState.ROLLBACK_STARTED:
+        budget = max(budget, sum(1 for slot in due if not slot.is_serving))
+    for slot in due[:budget]:
+        decision = plan.decide()
+        for old in slot.predecessors:
+            decision.set_desired(old, DesiredState.SHUTDOWN, "its successor is ready")
+    # The old task terminated before the slot's turn, so it is replaced at the old revision.
+    early = [] if budget is None else [slot for slot in due[budget:] if not slot.is_serving]
+    for slot in early:
+        reason = "its predecessor terminated while other slots are being updated"
+        plan.decide().set_desired(slot.current, DesiredState.SHUTDOWN, reason)
+    return {slot.number for slot in (*due[:budget], *early, *crowded)} - blocked
+
+
+def _replace_crowded(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
+    """Schedule an in-place replacement for a task that does not fit alongside its predecessor."""
+    old, decision = slot.current, plan.decide()
+    new = snapshot.new_task(slot.number, old.revision, old.pinned_node_id)
+    new = replace(new, desired_state=DesiredState.READY, start_at_ns=REPLACE_IN_PLACE_NS)
+    reason = "no node has capacity for both it and its predecessor"
+    decision.set_desired(old, DesiredState.SHUTDOWN, reason)
+    decision.create(replace(new, attempt=old.attempt), reason)
+
+
+def _free_parallelism(
+    status: UpdateStatus, updates: Collection[SlotUpdate], handled: int = 0
+) -> int | None:
+    """Return how many more slots may change now, or None if there is no limit.
+
+    `handled` slots have already been changed in this pass. Until the new revision has proven
+    healthy, slots that run it count as busy even if they are healthy.
+    """
+    if status.policy.parallelism == 0:
+        return None
+    trial_phases = (Phase.DONE,) if status.is_unproven else ()
+    busy = sum(1 for update in updates if update.is_busy or update.phase in trial_phases)
+    return max(status.policy.parallelism - busy - handled, 0)
+
+
+def _revert(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
+    """Revert to a task of the target revision that is still running, and stop its replacement."""
+    target = snapshot.service.task_revision
+    decision = plan.decide()
+    for task in slot.tasks:
+        if task.is_wanted and task.revision != target:
+            decision.set_desired(task, DesiredState.SHUTDOWN, f"reverting to revision {target}")
+
+
+def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Plan) -> None:
+    """Create a task of the target revision in a slot, and stop the tasks that are not serving.
+
+    If the slot is pinned to a node that cannot run that revision, remove the slot instead.
+    """
+    target = snapshot.service.task_revision
+    decision = plan.decide()
+    unfit_reason = _unfit_reason(snapshot, slot)
+    if unfit_reason is not None:
+        for task in slot.tasks:
+            decision.set_desired(task, DesiredState.REMOVE, unfit_reason)
+        return
+    # The latest serving task runs until its successor is healthy or, with stop-first, ready.
+    serving = next((task for task in reversed(slot.tasks) if _is_serving(snapshot, task)), None)
+    for task in reversed(slot.tasks):
+        if task.is_wanted and task is not serving:
+            reason = f"replaced by revision {target}"
+            decision.set_desired(task, DesiredState.SHUTDOWN, reason)
+    new = snapshot.new_task(slot.number, target, slot.current.pinned_node_id)
+    is_stop_first = effective_order(snapshot, policy) is UpdateOrder.STOP_FIRST
+    is_waiting = (
+        (is_stop_first and serving is not None)
+        or bool(snapshot.blockers(new))
+        or any(snapshot.is_stopping(decision.updated.get(task.id, task)) for task in slot.tasks)
+    )
+    new = replace(
+        new,
+        desired_state=DesiredState.READY if is_waiting else DesiredState.RUNNING,
+    )
+    decision.create(new, "replaces another revision")
+
+
+def _is_serving(snapshot: Snapshot, task: Task) -> bool:
+    return is_running(task) and snapshot.loss_reason(task) is None
+
+
+def _unfit_reason(snapshot: Snapshot, slot: Slot) -> str | None:
+    """Return why a pinned slot's node cannot run the target revision.
+
+    Return None if it can, or if the slot is not pinned.
+    """
+    node_id = slot.current.pinned_node_id
+    if node_id is None:
+        return None
+    return snapshot.unfit_reason(
+        snapshot.nodes[node_id], snapshot.service.task_revision, is_placed=False
+    )

@@ -1,0 +1,486 @@
+"""The input of one pass over a service: the service, its tasks and their nodes.
+
+The orchestrator calls `read_snapshot` for each pass, and the control API calls it to report a
+service's progress.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from skep.domain.base import SECOND_NS, NodeId, TaskId
+from skep.domain.ingress import survives_drain
+from skep.domain.members import is_numbered
+from skep.domain.options.constraints import are_met
+from skep.domain.rows.holds import ServiceHold
+from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import DisruptionBudget, ServiceSpec, UpdateOrder
+from skep.domain.storage import forbids_overlap, is_single_replica
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator.core.downgrades import protected_task_revision
+from skep.manager.orchestration.pause import is_cluster_paused
+from skep.manager.orchestration.scheduler.core.filters import (
+    TaskRequirements,
+    excludes_successor,
+    incompatibility,
+)
+from skep.manager.orchestration.scheduler.core.requirements import (
+    CapacityChecker,
+    RequirementsReader,
+    is_pinned,
+)
+from skep.manager.orchestration.services.budgets import find_budget, find_peers
+from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.services.stopped import find_blocker
+from skep.manager.orchestration.volumes.writers import previous_writers
+
+# Allowance for netproxies that have yet to apply the change and for workers that report late.
+STOP_MARGIN_NS = 30 * SECOND_NS
+
+SilentNs = Callable[[Task], int | None]
+"""Returns the time since the leader's last contact with a task's node, or None if the node has not
+reported the task in its current session.
+"""
+
+
+def never_silent(task: Task) -> int:
+    """Treat every stored status as current, for callers that have no access to heartbeats."""
+    return 0
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A point-in-time view of a service, its tasks and their nodes."""
+
+    service: Service
+    tasks: Sequence[Task]
+    nodes: Mapping[NodeId, Node]
+    """The nodes of the service's tasks, or all nodes for a global service."""
+    now_ns: int
+    new_id: Callable[[], str]
+    spec_of: Callable[[int], ServiceSpec | None]
+    """Returns the spec of a task revision, if it is still stored."""
+    has_capacity: Callable[[NodeId, Task], bool] = lambda *_: True
+    """Returns whether a node could run a task in place of the other tasks in its slot. The result
+    depends on other services.
+    """
+    incompatibility: Callable[[Node, int], str | None] = lambda *_: None
+    """Returns why a node could not run tasks of a revision even if it were empty."""
+    excludes_successor: Callable[[int], bool] = lambda _: False
+    """Returns whether two tasks of a revision can never share a node."""
+    base_task_revision: int | None = None
+    """The task revision from before the update."""
+    capacity_checks: list[NodeId] = field(default_factory=list)
+    """The nodes for which `has_capacity` has been called."""
+    previous_writers: Callable[[], Sequence[Task]] = tuple
+    """Returns the tasks of other services that must exit before this service uses its storage."""
+    protected_task_revision: Callable[[], int | None] = lambda: None
+    """Returns the task revision that new tasks must use if starting the pre-update revision would
+    downgrade the service's data.
+    """
+    is_pinned: Callable[[Task], bool] = lambda _: False
+    """Returns whether a task has data that exists only on its node."""
+    is_cluster_paused: bool = False
+    """Whether a cluster restore has paused all schedules."""
+    queue_blocker: Callable[[], str] = str
+    """Returns the name of the service that a queued stop, start or restart waits for, or ""."""
+    hold_blocker: Callable[[ServiceHold], str] = lambda _: ""
+    """Returns the name of the service that a hold or its release waits for, or ""."""
+    budget: Callable[[], DisruptionBudget | None] = lambda: None
+    """Returns the disruption budget that applies to the service."""
+    budget_peers: Callable[[], Sequence[Snapshot]] = tuple
+    """Returns snapshots of the other services that share the budget."""
+    silent_ns: SilentNs = never_silent
+    provisional: Sequence[Task] = ()
+    """The tasks that rebalancing is starting. They are not included in `tasks`."""
+
+    def can_reuse_plan(self, earlier: Snapshot) -> bool:
+        """Return whether a plan that was computed from an earlier snapshot is still valid."""
+        is_same = self.service is earlier.service and self.nodes == earlier.nodes
+        is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
+        is_same = is_same and self.provisional == earlier.provisional
+        return is_same and not self.previous_writers() and not earlier.previous_writers()
+
+    @property
+    def spec(self) -> ServiceSpec:
+        """The service's latest spec."""
+        return self.service.spec
+
+    def start_bound_ns(self, task: Task) -> int:
+        """Return the startup time allowed by a task's health and readiness checks.
+
+        Once the task has started, its worker reports this value, which also covers a health check
+        defined by the image.
+        """
+        if task.status.state is TaskState.STARTING and task.status.start_bound_ns:
+            return task.status.start_bound_ns
+        run = self.spec.task.run
+        if task.status.state is TaskState.STARTING:
+            return run.start_bound_ns
+        return max((check.start_period_ns for check in run.startup_checks), default=0)
+
+    @property
+    def has_health_test(self) -> bool:
+        """Whether the service's tasks have a health check or a readiness check."""
+        return self.spec.task.run.has_startup_test
+
+    def spec_for(self, task: Task) -> ServiceSpec:
+        """Return the spec of a task's revision."""
+        return self.spec_of(task.revision) or self.spec
+
+    def stop_bound_ns(self, task: Task) -> int:
+        """Return how long to wait for a task to stop before its slot proceeds anyway."""
+        spec = self.spec_for(task).task
+        return spec.run.stop_ns + (spec.stop_after_disconnect_ns or 0) + STOP_MARGIN_NS
+
+    def is_exclusive(self, task: Task) -> bool:
+        """Return whether a task must be confirmed stopped before its replacement starts."""
+        return self.spec_for(task).task.is_exclusive
+
+    def forbids_overlap(self, task: Task) -> bool:
+        """Return whether a task prevents other tasks in its slot from starting while it runs.
+
+        This is the case if it is exclusive, has writable storage, belongs to a service that is
+        updated stop-first, or passes on the addresses of a numbered slot. An explicit order in the
+        latest spec also applies to older tasks.
+        """
+        return self._always_forbids_overlap(task) or self._hands_over_addresses(task)
+
+    def _always_forbids_overlap(self, task: Task) -> bool:
+        spec = self.spec_for(task)
+        if spec.task.is_exclusive:
+            return True
+        if self.spec.update.order is not None:
+            return self.spec.update.order is UpdateOrder.STOP_FIRST
+        is_member = is_numbered(spec) and self.budget() is not None
+        return is_member or forbids_overlap(spec, (task,))
+
+    def _hands_over_addresses(self, task: Task) -> bool:
+        """Return whether a numbered slot stops before it moves, so that it keeps its addresses.
+
+        Without a budget, it does so only while another slot serves the clients. Of the slots that
+        must all move, the highest keeps serving until its successor does.
+        """
+        if self.spec.update.order is not None or not is_numbered(self.spec_for(task)):
+            return False
+        if not task.is_wanted:
+            return True
+        return self.eviction_reason(task) is not None and any(
+            other.slot != task.slot
+            and other.is_wanted
+            and other.status.is_available
+            and self.loss_reason(other) is None
+            and (other.slot > task.slot or self.eviction_reason(other) is None)
+            for other in self.tasks
+        )
+
+    @functools.cached_property
+    def has_single_writers(self) -> bool:
+        """Whether any live task, of any revision, forbids overlap."""
+        live = (task for task in self.tasks if not task.is_terminal)
+        kinds = {(task.revision, bool(task.volumes)): task for task in live}
+        return self.spec.task.is_exclusive or any(map(self._always_forbids_overlap, kinds.values()))
+
+    def blockers(self, new: Task) -> list[Task]:
+        """Return the tasks that must exit before a new task may start.
+
+        These are the tasks in its slot that are stopping or forbid overlap, and the previous
+        writers of its storage.
+        """
+        candidates = self._by_slot.get(new.slot, ())
+        if self._removed_writers:
+            candidates = [
+                *candidates,
+                *(old for old in self._removed_writers if old.slot != new.slot),
+            ]
+        service_blockers = [
+            old
+            for old in candidates
+            if old.id != new.id
+            and self.is_alive(old)
+            and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
+        ]
+        return [*service_blockers, *self.previous_writers()]
+
+    @functools.cached_property
+    def _removed_writers(self) -> Sequence[Task]:
+        """Tasks in removed slots whose data may be taken over by another slot."""
+        is_single = is_single_replica(self.spec)
+        removed = (task for task in self.tasks if task.desired_state is DesiredState.REMOVE)
+        return [task for task in removed if is_single or task.volumes]
+
+    def must_await_exit(self, blocker: Task) -> bool:
+        """Return whether a new task must wait for this blocker without a timeout."""
+        return blocker.service_id != self.service.id or self.forbids_overlap(blocker)
+
+    def is_stopping(self, task: Task) -> bool:
+        """Return whether a task is no longer desired but may still be running."""
+        return not task.is_wanted and self.is_alive(task)
+
+    @functools.cached_property
+    def all_stopped_at_ns(self) -> int:
+        """The time by which all stopping tasks should have stopped, or 0 if there are none."""
+        stopping = filter(self.is_stopping, self.tasks)
+        return max((task.updated_at_ns + self.stop_bound_ns(task) for task in stopping), default=0)
+
+    @functools.cached_property
+    def last_finished_at_ns(self) -> int:
+        """The latest update time of any terminated task, or 0 if there is none."""
+        return max((task.updated_at_ns for task in self.tasks if task.is_terminal), default=0)
+
+    def is_alive(self, task: Task) -> bool:
+        """Return whether a task may still be running and its termination can be detected.
+
+        A lost node cannot report termination, but for exclusive tasks, fencing guarantees it.
+        """
+        node = self.nodes.get(task.node_id) if task.node_id is not None else None
+        is_up = node is not None and node.state is not NodeState.DOWN
+        is_held = is_up or (task.node_id is not None and self.is_exclusive(task))
+        return not task.is_terminal and is_held
+
+    def loss_reason(self, task: Task) -> str | None:
+        """Return why a task's state is unknown, or None if it is known."""
+        if task.node_id is None:
+            return None
+        node = self.nodes.get(task.node_id)
+        if node is None:
+            return "node removed"
+        if node.state is NodeState.DOWN:
+            return "node down"
+        return (
+            "node was down and has not reported the task yet"
+            if task.lost_at_ns is not None
+            else None
+        )
+
+    def eviction_reason(self, task: Task) -> str | None:
+        """Return why a running task must leave its node, or None if it may stay.
+
+        Tasks of global services never move (see `desired_slots`).
+        """
+        node = self.nodes.get(task.node_id) if task.node_id is not None else None
+        if node is None or task.pinned_node_id is not None:
+            return None
+        is_crowded = (node.id, task.slot) in self._crowded
+        crowded = "too many replicas on the node" if is_crowded else None
+        return self.unfit_reason(node, task.revision) or crowded
+
+    def may_stay(self, task: Task) -> bool:
+        """Return whether a task of the current revision is neither lost nor due for eviction."""
+        if task.node_id in self._eligible_nodes and task.lost_at_ns is None and not self._crowded:
+            return True
+        return self.loss_reason(task) is None and self.eviction_reason(task) is None
+
+    @functools.cached_property
+    def _eligible_nodes(self) -> frozenset[NodeId]:
+        """The nodes that are up and may run tasks of the service's revision."""
+        revision = self.service.task_revision
+        return frozenset(
+            node.id
+            for node in self.nodes.values()
+            if node.state is not NodeState.DOWN
+            and node.availability is not Availability.DRAIN
+            and self._meets_constraints(node, revision)
+        )
+
+    def is_selected(self, node: Node) -> bool:
+        """Return whether a node would run the service's tasks if it were active."""
+        revision = self.service.task_revision
+        is_compatible = node.runs_tasks and self.incompatibility(node, revision) is None
+        return is_compatible and self._meets_constraints(node, revision)
+
+    def is_on_unresponsive_node(self, task: Task) -> bool:
+        """Return whether a task's node is silent, but has not reached its timeout yet."""
+        node = self.nodes.get(task.node_id) if task.node_id is not None else None
+        return node is not None and node.is_unresponsive
+
+    def is_draining(self, task: Task) -> bool:
+        """Return whether a task's node is being drained."""
+        node = self.nodes.get(task.node_id) if task.node_id is not None else None
+        return node is not None and node.availability is Availability.DRAIN
+
+    def is_held_on_drained_node(self, task: Task) -> bool:
+        """Return whether a task is on a drained node but cannot move because its data is local."""
+        return self.is_draining(task) and self.is_pinned(task)
+
+    def unfit_reason(self, node: Node, revision: int, *, is_placed: bool = True) -> str | None:
+        """Return why a node cannot run tasks of a revision, or None if it can.
+
+        A task that is already on the node (`is_placed`) only needs to meet the constraints. A new
+        task also needs the node to be compatible.
+        """
+        if node.availability is Availability.DRAIN and node.id not in self._drain_exempt_nodes:
+            return "node drained"
+        if not self._meets_constraints(node, revision):
+            return "node no longer meets the constraints"
+        return None if is_placed else self.incompatibility(node, revision)
+
+    @functools.cached_property
+    def _drain_exempt_nodes(self) -> frozenset[NodeId | None]:
+        """The nodes on which the service has a slot that a drain does not remove."""
+        tasks = self.tasks if survives_drain(self.spec) else ()
+        return frozenset(
+            task.pinned_node_id for task in tasks if task.desired_state is not DesiredState.REMOVE
+        )
+
+    @functools.cached_property
+    def _constraint_results(self) -> dict[tuple[NodeId, int], bool]:
+        return {}
+
+    def _meets_constraints(self, node: Node, revision: int) -> bool:
+        """Return whether a node meets a revision's constraints.
+
+        The result is cached, because a node may have thousands of the service's tasks.
+        """
+        results, key = self._constraint_results, (node.id, revision)
+        if key not in results:
+            spec = self.spec_of(revision) or self.spec
+            results[key] = are_met(spec.task.placement.constraints, node)
+        return results[key]
+
+    def node_changed_at_ns(self, task: Task) -> int:
+        """Return the time at which a task's node was last updated.
+
+        This is an upper bound on when the task became due for eviction, unless it is evicted
+        because the node has too many replicas.
+        """
+        node = self.nodes.get(task.node_id) if task.node_id is not None else None
+        return 0 if node is None else node.updated_at_ns
+
+    @functools.cached_property
+    def placed_revisions(self) -> frozenset[int]:
+        """The revisions of the desired tasks that are assigned to a node."""
+        placed = (task for task in self.tasks if task.node_id is not None and task.is_wanted)
+        return frozenset(task.revision for task in placed)
+
+    @functools.cached_property
+    def _by_slot(self) -> Mapping[int, Sequence[Task]]:
+        by_slot: dict[int, list[Task]] = {}
+        for task in self.tasks:
+            by_slot.setdefault(task.slot, []).append(task)
+        return by_slot
+
+    @functools.cached_property
+    def _crowded(self) -> frozenset[tuple[NodeId, int]]:
+        """The slots that exceed their node's replica limit, chosen by highest slot number."""
+        task_by_revision = {task.revision: task for task in self.tasks}
+        if not any(
+            self.spec_for(task).task.placement.max_replicas_per_node
+            for task in task_by_revision.values()
+        ):
+            return frozenset()
+        slots_by_node: dict[NodeId, dict[int, int | None]] = {}
+        for task in self.tasks:
+            if task.is_wanted and not task.is_terminal and task.node_id is not None:
+                max_per_node = self.spec_for(task).task.placement.max_replicas_per_node
+                slots_by_node.setdefault(task.node_id, {})[task.slot] = max_per_node
+        return frozenset(
+            (node_id, slot)
+            for node_id, slots in slots_by_node.items()
+            for rank, (slot, max_per_node) in enumerate(sorted(slots.items()))
+            if max_per_node is not None and rank >= max_per_node
+        )
+
+    def new_task(self, slot: int, revision: int, pinned_node_id: NodeId | None = None) -> Task:
+        """Build a new task, optionally pinned to a node."""
+        return Task(
+            id=TaskId(self.new_id()),
+            namespace=self.service.namespace,
+            service_id=self.service.id,
+            service_name=self.service.name,
+            revision=revision,
+            slot=slot,
+            pinned_node_id=pinned_node_id,
+        )
+
+
+def read_snapshot(
+    view: View,
+    service: Service,
+    now_ns: int,
+    new_id: Callable[[], str] = str,
+    silent_ns: SilentNs = never_silent,
+) -> Snapshot:
+    """Read a service and all the state needed to reconcile it.
+
+    `new_id` generates the IDs of new tasks.
+    """
+    tasks = tuple([t for t in view.tasks_of_service(service.id) if t.trial_node_id is None])
+    if provisional := tuple([task for task in tasks if task.destination_id is not None]):
+        tasks = tuple(task for task in tasks if task.destination_id is None)
+    requirements = RequirementsReader(view)
+
+    @functools.cache
+    def requirements_of(revision: int) -> TaskRequirements | None:
+        return requirements.without_storage(
+            Task(
+                id=TaskId(""),
+                service_id=service.id,
+                service_name=service.name,
+                revision=revision,
+                slot=0,
+            )
+        )
+
+    def incompatibility_reason(node: Node, revision: int) -> str | None:
+        required = requirements_of(revision)
+        return None if required is None else incompatibility(node, required)
+
+    def is_excluding(revision: int) -> bool:
+        required = requirements_of(revision)
+        return required is not None and excludes_successor(required)
+
+    capacity_checks: list[NodeId] = []
+    capacity = CapacityChecker(view, requirements)
+
+    def has_capacity(node_id: NodeId, task: Task) -> bool:
+        capacity_checks.append(node_id)
+        return capacity.has_capacity(node_id, task)
+
+    return Snapshot(
+        service=service,
+        tasks=tasks,
+        nodes=_nodes(view, service, tasks),
+        now_ns=now_ns,
+        new_id=new_id,
+        spec_of=functools.cache(lambda revision: spec_of(view, service.id, revision)),
+        has_capacity=has_capacity,
+        incompatibility=incompatibility_reason,
+        excludes_successor=functools.cache(is_excluding),
+        base_task_revision=base_task_revision(view, service),
+        capacity_checks=capacity_checks,
+        previous_writers=functools.cache(lambda: previous_writers(view, service)),
+        protected_task_revision=lambda: protected_task_revision(view, service),
+        is_pinned=lambda task: is_pinned(view, requirements.read(task)),
+        is_cluster_paused=is_cluster_paused(view),
+        queue_blocker=lambda: find_blocker(view, service),
+        hold_blocker=lambda hold: find_blocker(view, service, hold),
+        budget=functools.cache(lambda: find_budget(view, service)),
+        budget_peers=lambda: [
+            read_snapshot(view, peer, now_ns, new_id, silent_ns)
+            for peer in find_peers(view, service)
+        ],
+        silent_ns=silent_ns,
+        provisional=provisional,
+    )
+
+
+def _nodes(view: View, service: Service, tasks: Iterable[Task]) -> dict[NodeId, Node]:
+    """Return the nodes of the service's tasks, or all nodes for a global service."""
+    if not service.spec.mode.is_counted:
+        return {node.id: node for node in view.all(Node)}
+    node_ids = dict.fromkeys(task.node_id for task in tasks if task.node_id is not None)
+    nodes = (view.get(Node, node_id) for node_id in node_ids)
+    return {node.id: node for node in nodes if node is not None}
+
+
+def base_task_revision(view: View, service: Service) -> int | None:
+    """Return the task revision from before the update, or None if there is no update."""
+    if service.update is None:
+        return None
+    row = view.get(Revision, revision_id(service.id, service.update.base_revision))
+    return None if row is None else row.task_revision

@@ -1,0 +1,230 @@
+"""Derives the scheduling requirements of tasks from their services and networks."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+
+from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.ingress import survives_drain
+from skep.domain.members import is_numbered
+from skep.domain.own_names import needs_task_dns
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Network, Service, Task, Volume
+from skep.domain.spec.service import PortMode, Protocol
+from skep.domain.storage import StorageKind, writable_storage_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.scheduler.core.filters import (
+    HostPort,
+    NodeLoad,
+    RunSlot,
+    TaskRequirements,
+    first_failed_filter,
+    loads_by_node,
+)
+from skep.manager.orchestration.scheduler.core.paths import restrict_to_paths
+from skep.manager.orchestration.scheduler.core.place import count_loads
+from skep.manager.orchestration.scheduler.core.storage import ServiceStorage, StorageReader
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
+from skep.manager.orchestration.services.revisions import spec_of
+
+
+class RequirementsReader:
+    """Reader for task requirements during one pass.
+
+    Tasks of one revision have the same requirements, so each revision is read only once.
+    """
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._cache: dict[tuple[ServiceId, int], TaskRequirements | None] = {}
+        self._storage: dict[tuple[ServiceId, int], ServiceStorage | None] = {}
+        self._reader = StorageReader(view)
+        self._held: dict[ServiceId, Service] = {}
+        self._granted: dict[ServiceId, dict[int, int]] = {}
+
+    def read(self, task: Task) -> TaskRequirements | None:
+        """Return a task's requirements, or None if its revision was deleted."""
+        requirements, key = self.without_storage(task), (task.service_id, task.revision)
+        if requirements is None:
+            return None
+        if key not in self._storage:
+            service, spec = self._view.get(Service, task.service_id), spec_of(self._view, *key)
+            self._storage[key] = storage = (
+                self._reader.read(service, spec) if service and spec else None
+            )
+            if service and spec:
+                group = None if storage is None else storage.group
+                requirements = restrict_to_paths(self._view, requirements, service, spec, group)
+                self._cache[key] = requirements
+                if service.holds:
+                    self._held[service.id] = service
+        if (held := self._held.get(task.service_id)) is not None:
+            requirements = replace(requirements, is_held=bool(held.hold_reason(task.slot)))
+        if memory_bytes := requirements.spec.reservations.memory_bytes:
+            # A drain deletes a global slot with its history, and its task has no other node.
+            is_global = task.pinned_node_id is not None and not task.run
+            is_granted = is_global or memory_bytes <= self._granted_memory_bytes(task)
+            requirements = replace(requirements, may_use_system_memory=is_granted)
+        storage = self._storage[key]
+        # Storage depends on the slot.
+        return requirements if storage is None else storage.add_to(requirements)
+
+    def without_storage(self, task: Task) -> TaskRequirements | None:
+        """Return a task's requirements without its volumes, which are the slowest part to read.
+
+        This is sufficient for counting a task's resource usage and for `incompatibility`.
+        """
+        key = (task.service_id, task.revision)
+        if key not in self._cache:
+            self._cache[key] = self._look_up(task)
+        cached = self._cache[key]
+        return None if cached is None else replace(cached, task=task)
+
+    def _granted_memory_bytes(self, task: Task) -> int:
+        """Return the largest memory reservation that was scheduled in the history of a slot."""
+        if task.service_id not in self._granted:
+            by_slot = self._granted[task.service_id] = {}
+            for other in self._view.tasks_of_service(task.service_id):
+                if other.node_id is not None and (old := self.without_storage(other)) is not None:
+                    memory_bytes = old.spec.reservations.memory_bytes or 0
+                    by_slot[other.slot] = max(by_slot.get(other.slot, 0), memory_bytes)
+        service = self._view.get(Service, task.service_id)
+        restored_bytes = 0 if service is None else service.restored_memory_bytes
+        return self._granted[task.service_id].get(task.slot, restored_bytes)
+
+    def _look_up(self, task: Task) -> TaskRequirements | None:
+        spec = spec_of(self._view, task.service_id, task.revision)
+        if spec is None:
+            return None
+        service = self._view.get(Service, task.service_id)
+        allocated: dict[tuple[int, Protocol, str], set[int]] = {}
+        for port in (service.ports if service is not None else None) or ():
+            if port.mode is PortMode.HOST and port.published is not None:
+                numbers = allocated.setdefault((port.target, port.protocol, port.name), set())
+                numbers.add(port.published)
+        host_ports: list[HostPort] = []
+        awaits_port = False
+        seen: set[tuple[int, Protocol, str]] = set()
+        for port in spec.ports:
+            key = port.target, port.protocol, port.name
+            if port.mode is PortMode.HOST and port.published is not None:
+                host_ports.append((port.published, port.protocol))
+            elif port.mode is PortMode.HOST and key not in seen:
+                seen.add(key)
+                numbers = allocated.get(key, set())
+                host_ports += [(number, port.protocol) for number in sorted(numbers)]
+                awaits_port |= not numbers
+        networks = [self._view.named(Network, use.network) for use in spec.task.networks]
+        is_encrypted = any(network and network.spec.is_encrypted for network in networks)
+        requirements = TaskRequirements(
+            task, spec.task, tuple(host_ports), awaits_port, is_encrypted
+        )
+        if spec.task.placement.max_replicas_per_node == 1 and (
+            spec.has_members or is_numbered(spec)
+        ):
+            names = tuple(item.name for item in writable_storage_of(spec) if item.is_local)
+            requirements = replace(requirements, member_volumes=names, member_count=spec.replicas)
+        if service is not None and survives_drain(service.spec):
+            requirements = replace(requirements, survives_drain=True)
+        return replace(requirements, needs_task_dns=True) if needs_task_dns(spec) else requirements
+
+
+def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
+    """Return the nodes that could run all of these tasks once their lost volumes are restored.
+
+    Volumes that are not lost still restrict the nodes.
+    """
+    reader = RequirementsReader(view)
+    loads = loads_by_node({node.id: node for node in view.all(Node)})
+    count_loads(loads, view.all(Task), reader.without_storage, 0)
+    places = VolumeLocations(
+        (replace(volume, lost=(), lock=None, old_copies=()) for volume in view.all(Volume)), loads
+    )
+    all_requirements = [
+        places.restrict(requirements)
+        for task in tasks
+        if (requirements := reader.read(task)) is not None
+    ]
+    return frozenset(
+        node_id
+        for node_id, load in loads.items()
+        if all(
+            (requirements.nodes is None or node_id in requirements.nodes)
+            and first_failed_filter(load, requirements) is None
+            for requirements in all_requirements
+        )
+    )
+
+
+def is_pinned(view: View, requirements: TaskRequirements | None) -> bool:
+    """Return whether a task has node-local data that prevents it from running anywhere else."""
+    if requirements is None:
+        return False
+    for use in requirements.volumes:
+        row = view.named(Volume, use.name)
+        places = () if row is None else row.locations
+        is_network = any(
+            place.is_network and belongs_to_slot(place, requirements.task) for place in places
+        )
+        if use.kind is not StorageKind.SHARED and not use.is_movable and not is_network:
+            return True
+    return False
+
+
+def has_capacity(
+    view: View, node_id: NodeId, task: Task, instead_of: ServiceId | None = None
+) -> bool:
+    """Return whether a node could run a task in place of the other tasks in its slot.
+
+    Tasks of the service `instead_of` are also ignored. The orchestrator checks this before it stops
+    a serving task, because the successor is scheduled only afterward.
+    """
+    return CapacityChecker(view, RequirementsReader(view), instead_of).has_capacity(node_id, task)
+
+
+class CapacityChecker:
+    """Evaluates `has_capacity` for many tasks against a fixed view, caching node loads."""
+
+    def __init__(
+        self, view: View, reader: RequirementsReader, instead_of: ServiceId | None = None
+    ) -> None:
+        self._view = view
+        self._reader = reader
+        self._instead_of = instead_of
+        self._loads: dict[NodeId, NodeLoad] = {}
+        self._by_slot: dict[tuple[NodeId, ServiceId, RunSlot], list[TaskRequirements]] = {}
+
+    def has_capacity(self, node_id: NodeId, task: Task) -> bool:
+        """Return whether a node could run a task in place of the other tasks in its slot."""
+        requirements, node = self._reader.read(task), self._view.get(Node, node_id)
+        if requirements is None or node is None or not node.runs_tasks:
+            return False
+        if requirements.volumes or requirements.path_nodes is not None:
+            requirements = self._places.restrict(requirements)
+            if requirements.nodes is not None and node_id not in requirements.nodes:
+                return False
+        load = self._count_node(node)
+        replaced = self._by_slot.get((node_id, task.service_id, task.run_slot), ())
+        for old in replaced:
+            load.count(old, old.task, -1)
+        is_fit = first_failed_filter(load, requirements) is None
+        for old in replaced:
+            load.add(old)
+        return is_fit
+
+    @functools.cached_property
+    def _places(self) -> VolumeLocations:
+        loads = loads_by_node({node.id: node for node in self._view.all(Node)})
+        return VolumeLocations(self._view.all(Volume), loads)
+
+    def _count_node(self, node: Node) -> NodeLoad:
+        if node.id not in self._loads:
+            self._loads |= loads_by_node({node.id: node})
+            for task in self._view.tasks_of_node(node.id):
+                is_counted = not task.is_terminal and task.service_id != self._instead_of
+                if is_counted and (requirements := self._reader.without_storage(task)) is not None:
+                    self._loads[node.id].add(requirements)
+                    slot = node.id, task.service_id, task.run_slot
+                    self._by_slot.setdefault(slot, []).append(requirements)
+        return self._loads[node.id]

@@ -1,0 +1,261 @@
+"""Reads the storage of tasks from their specs, and records its locations."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import VolumeId, pairs, replace
+from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import BIND
+from skep.domain.storage import (
+    Storage,
+    StorageKind,
+    is_named_after_node,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    normalize_path,
+    storage_of,
+)
+from skep.domain.volumes import slot_name_of, volume_name_problem
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.scheduler.core.filters import (
+    StorageGroup,
+    TaskRequirements,
+    VolumeUse,
+)
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
+from skep.manager.orchestration.volumes.host_paths import host_paths_of
+
+
+@dataclass(frozen=True)
+class ServiceStorage:
+    """The storage used by one task revision of a service, valid for one scheduler pass."""
+
+    service: Service
+    spec: ServiceSpec
+    stack: str
+    mounts: tuple[tuple[Storage, bool], ...]
+    """The storage that affects placement, each with its `VolumeUse.is_common` value."""
+    anonymous: tuple[Volume, ...]
+    group: StorageGroup | None
+    view: View
+
+    def add_to(self, requirements: TaskRequirements) -> TaskRequirements:
+        """Return the requirements with the storage of the task's slot added."""
+        task = requirements.task.as_origin()
+        retained = volumes_of_slot(self.service, self.spec, task.slot, self.anonymous)
+        is_single = is_single_replica(self.service.spec)
+        anonymous = (VolumeUse(row.name, kind=StorageKind.ANONYMOUS) for row in retained.values())
+        return replace(
+            requirements,
+            volumes=(*self._uses(task), *anonymous),
+            group=self.group,
+            inherits_data=is_single and (task.slot == 1 or task.origin is not None),
+            retains_volumes=bool(retained)
+            or (is_single and may_retain_anonymous_volumes(self.spec)),
+            retained=pairs((target, row.name) for target, row in retained.items()),
+        )
+
+    def _uses(self, task: Task) -> Iterator[VolumeUse]:
+        for storage, is_common in self.mounts:
+            name, name_on = self._name(storage, task), None
+            if is_named_after_node(self.spec, storage):
+                name = self._find_used_name(storage, task)
+                name_on = functools.partial(self._name, storage, task)
+            if name:
+                yield VolumeUse(
+                    name,
+                    # A run must not move the service's slot away from its data.
+                    is_movable=storage.mount.is_movable and task.origin is None,
+                    kind=storage.kind,
+                    is_common=is_common,
+                    is_read_only=not storage.is_writable,
+                    name_on=name_on,
+                )
+
+    def _name(self, storage: Storage, task: Task, node: Node | None = None) -> str:
+        name = slot_name_of(storage.mount, self.spec, task, self.stack, node)
+        return normalize_path(name) if name and storage.kind is StorageKind.BIND else name
+
+    def _find_used_name(self, storage: Storage, task: Task) -> str:
+        """Return the expanded name that a slot has used for a node-dependent mount source.
+
+        Until the slot's first task is placed, this is the unexpanded template.
+        """
+        if (node := self.view.get(Node, task.node_id or "")) is not None:
+            return self._name(storage, task, node)
+        other_names = {self._name(other_storage, task) for other_storage, _ in self.mounts}
+        for name, place in self._places_by_slot.get(self._slot_key(task.slot), ()):
+            if isinstance(place, LostVolume):
+                is_used = storage.may_be(name) and name not in other_names
+            else:
+                node = self.view.get(Node, place.node_id)
+                is_used = node is not None and self._name(storage, task, node) == name
+            if is_used:
+                return name
+        return storage.name
+
+    @functools.cached_property
+    def _places_by_slot(self) -> Mapping[int, Sequence[tuple[str, VolumeLocation | LostVolume]]]:
+        by_slot: dict[int, list[tuple[str, VolumeLocation | LostVolume]]] = {}
+        for volume in self.view.all(Volume):
+            places: tuple[VolumeLocation | LostVolume, ...] = (*volume.locations, *volume.lost)
+            for place in places:
+                if place.service_name == self.service.name:
+                    by_slot.setdefault(self._slot_key(place.slot), []).append((volume.name, place))
+        return by_slot
+
+    def _slot_key(self, slot: int) -> int:
+        """Return a slot's lookup key. A single replica keeps its data regardless of slot number."""
+        return 1 if is_single_replica(self.service.spec) else slot
+
+
+class StorageReader:
+    """Reads `ServiceStorage` from one view of the store."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._local: dict[ServiceSpec, list[Storage]] = {}
+
+    def read(self, service: Service, spec: ServiceSpec) -> ServiceStorage | None:
+        """Return the storage of tasks with this spec, or None if they cannot have any."""
+        one_off = service.one_off
+        if one_off and one_off.restore_id:
+            return None
+        if one_off and (origin := self._view.get(Service, one_off.origin.service_id)):
+            # A run stands in for a slot of its service, and mounts retained volumes by name.
+            task = replace(spec.task, scratch_volumes=True)
+            service, spec = origin, replace(origin.spec, task=task)
+        named = [storage for storage in storage_of(spec) if storage.name]
+        anonymous: Sequence[Volume] = ()
+        if may_retain_anonymous_volumes(spec):
+            anonymous = volumes_of_service(self._view, service, self._anonymous_volumes)
+        is_retaining = may_retain_anonymous_volumes(spec) and is_single_replica(service.spec)
+        if not (named or anonymous or is_retaining):
+            return None
+        # The number of replicas may have changed since this revision.
+        scaled = replace(spec, replicas=service.spec.replicas)
+        peers = colocated_with(scaled, self._stack_of(service), self._nodes) if named else []
+        shared = [storage for peer in peers for storage in self._local_storage(peer)]
+        # On another node, a path that Skep creates would be empty again.
+        created = {
+            row.path for row in host_paths_of(self._view, service, (spec,)) if row.may_create
+        }
+        mounts = tuple(
+            (storage, not must_spread(scaled) and self._is_common(storage, service))
+            for storage in named
+            if _affects_placement(storage, spec, shared)
+            or (storage.name in created and spec.mode.is_counted)
+        )
+        group = None
+        if peers:
+            local = local_storage_of(spec, self._nodes)
+            names = tuple(sorted({storage.name for storage in (*local, *shared)}))
+            group = StorageGroup((scaled, *peers), names)
+        stack = stack_name(self._view, service)
+        return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group, self._view)
+
+    def _local_storage(self, spec: ServiceSpec) -> list[Storage]:
+        if spec not in self._local:
+            self._local[spec] = local_storage_of(spec, self._nodes)
+        return self._local[spec]
+
+    def _is_common(self, storage: Storage, service: Service) -> bool:
+        """Return whether another service has populated a named volume or is currently using it.
+
+        The volume of a relative mount always counts, because in Compose all replicas share it.
+        """
+        if storage.kind is StorageKind.LOCAL and storage.mount.project is not None:
+            return True
+        row = self._view.named(Volume, storage.name)
+        if row is None or storage.kind is not StorageKind.LOCAL:
+            return False
+        other_services = {location.service_name for location in row.locations} | {
+            location.service_name for location in row.lost
+        }
+        other_services.discard(service.name)
+        if not storage.is_writable:
+            return bool(other_services)
+        users = (self._view.named(Service, name) for name in other_services)
+        return any(user is not None and not (user.is_removing or user.successors) for user in users)
+
+    def _stack_of(self, service: Service) -> list[ServiceSpec]:
+        """Return the specs in the service's stack, including services waiting on dependencies."""
+        stack = None if service.stack_id is None else self._view.get(Stack, service.stack_id)
+        specs = () if stack is None else stack.spec.services
+        return [spec for spec in specs if spec.task.run.mounts]
+
+    @functools.cached_property
+    def _nodes(self) -> Sequence[Node]:
+        return tuple(self._view.all(Node))
+
+    @functools.cached_property
+    def _anonymous_volumes(self) -> Sequence[Volume]:
+        return [volume for volume in self._view.all(Volume) if volume.anonymous is not None]
+
+
+def _affects_placement(
+    storage: Storage, spec: ServiceSpec, peer_storage: Sequence[Storage]
+) -> bool:
+    """Return whether storage affects a task's placement.
+
+    Volumes always affect placement. Bind mounts do too, unless the service is global or the path is
+    read-only and has no writer among the peer services.
+    """
+    if storage.kind is not StorageKind.BIND:
+        return True
+    is_data = storage.is_writable or any(shares_files(storage, peer) for peer in peer_storage)
+    return spec.mode.is_counted and is_data
+
+
+def write_locations(
+    tx: Transaction, places: Mapping[str, tuple[VolumeLocation, ...]], new_id: Callable[[], str]
+) -> None:
+    """Store new locations by volume name or host path, creating rows as needed."""
+    for name, locations in places.items():
+        volume = tx.named(Volume, name)
+        if volume is not None:
+            if volume.anonymous is not None:
+                volume = replace(
+                    volume, anonymous=replace(volume.anonymous, slot=locations[-1].slot)
+                )
+            tx.update(
+                replace(volume, locations=locations, former_locations=_vacated(volume, locations))
+            )
+            continue
+        if not name.startswith("/") and volume_name_problem(name):
+            continue
+        service = tx.named(Service, locations[0].service_name) if locations else None
+        tx.create(
+            Volume(
+                id=VolumeId(new_id()),
+                name=name,
+                locations=locations,
+                stack=stack_name(tx, service),
+                driver=BIND if name.startswith("/") else "",
+                owner="" if service is None else service.owner,
+            )
+        )
+
+
+def _vacated(volume: Volume, places: tuple[VolumeLocation, ...]) -> tuple[VolumeLocation, ...]:
+    """Return the vacated locations that still have files, one for each node and engine.
+
+    Skep never deletes the files of a bind mount, so bind mounts are not tracked.
+    """
+    if volume.is_bind:
+        return ()
+    previous = {
+        (location.node_id, location.engine): location
+        for location in (*volume.former_locations, *volume.locations)
+    }
+    used = {(location.node_id, location.engine) for location in places}
+    return tuple(place for key, place in previous.items() if key not in used)

@@ -1,0 +1,445 @@
+"""Keeps tasks on the nodes that have their data.
+
+A slot stays with its local volume or writable bind mount as long as the node exists, because the
+data exists nowhere else. A slot that uses the storage for the first time goes to a node on which
+other services have it. Services in a stack that share storage are placed as a group (see
+`skep.domain.colocation`). Any other slot may start on any node, and then stays there.
+
+If the data was lost with a node or a cluster, the slot waits until an operator restores it or
+accepts an empty volume. Otherwise a database could start with an empty volume and appear healthy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import msgspec
+
+from skep.domain.base import NodeId, replace
+from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.members import SLOT
+from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import StorageKind, are_nested
+from skep.manager.orchestration.scheduler.core.filters import (
+    NodeLoad,
+    StorageGroup,
+    TaskRequirements,
+    VolumeUse,
+    accepts_tasks,
+    incompatibility,
+)
+from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
+
+# Maximum number of nodes named in an explanation.
+_SHOWN_NODES = 3
+# Evaluating a filter or matching a template takes about as long as examining this many locations.
+_FILTER_EFFORT, _TEMPLATE_EFFORT = 8, 128
+# This many locations fit into a command, even for every mount of a task.
+_FEW_LOCATIONS = 16
+# A task's volumes are written together with the task. If they did not fit into one command, no task
+# could be placed.
+LOCATIONS_LIMIT_BYTES = 512 * 1024
+TOO_MANY_LOCATIONS = (
+    "its volumes have been used by too many slots: use fewer replicas or volumes, or new volumes"
+)
+
+Pin = tuple[frozenset[NodeId], str]
+"""The nodes that a task is restricted to, and the reason."""
+
+
+class VolumeLocations:
+    """The locations of all volumes during one pass, updated with each placement.
+
+    `effort` counts the locations, paths and nodes that have been examined.
+    """
+
+    def __init__(self, volumes: Iterable[Volume], loads: Mapping[NodeId, NodeLoad]) -> None:
+        volumes = tuple(volumes)
+        self.effort = 0
+        self._loads = loads
+        self._places: dict[str, tuple[VolumeLocation, ...]] = {
+            volume.name: volume.locations for volume in volumes
+        }
+        self._by_slot: dict[str, dict[tuple[str, int], list[VolumeLocation]]] = {}
+        self._paths = [volume.name for volume in volumes if volume.is_bind]
+        self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
+        self._locked = {
+            volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
+        }
+        self._guarded = {row.name: row for row in volumes if row.lock or row.old_copies}
+
+    def restrict(self, requirements: TaskRequirements) -> TaskRequirements:
+        """Return the requirements, restricted to the nodes that the task's storage allows.
+
+        A pinned task is restricted to its node and uses that node's volumes. The requirements are
+        unchanged if any node is allowed.
+        """
+        if (node_id := requirements.task.trial_node_id) is not None:
+            # Without `volumes`, the placement records no locations.
+            return replace(
+                requirements, nodes=frozenset(self._loads.keys() & {node_id}), volumes=()
+            )
+        requirements = self._follow_data(requirements)
+        if (node_id := requirements.task.destination_id) is not None:
+            allowed = self._loads.keys() if requirements.nodes is None else requirements.nodes
+            requirements = replace(requirements, nodes=frozenset(allowed & {node_id}))
+        for use in requirements.volumes if self._guarded else ():
+            nodes = frozenset(self._loads) if requirements.nodes is None else requirements.nodes
+            if excluded := self._find_exclusions(use, requirements.task, nodes):
+                reasons = (*requirements.pins, *sorted(set(excluded.values()))[:_SHOWN_NODES])
+                requirements = replace(requirements, nodes=nodes.difference(excluded), pins=reasons)
+        return requirements
+
+    def _find_exclusions(
+        self, use: VolumeUse, task: Task, nodes: frozenset[NodeId]
+    ) -> dict[NodeId, str]:
+        """Return the nodes on which a task may not use a volume, each with the reason."""
+        excluded = {}
+        for node_id in nodes if use.name_on is not None or use.name in self._guarded else ():
+            self.effort += 1 if use.name_on is None else _TEMPLATE_EFFORT
+            name = use.name if use.name_on is None else use.name_on(self._loads[node_id].node)
+            volume = self._guarded.get(name)
+            if volume and volume.lock and volume.lock.excludes(task.service_id, node_id):
+                excluded[node_id] = locked_reason(volume)
+            elif volume and volume.old_copy_on(node_id):
+                node = self._loads[node_id].node.name
+                command = f"skep volume rm {name} --old-copy {node}"
+                excluded[node_id] = f"node {node} has an outdated copy; to delete it: {command}"
+        return excluded
+
+    def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:
+        task = requirements.task
+        is_free = not requirements.volumes and requirements.path_nodes is None
+        if is_free and task.pinned_node_id is None:
+            return requirements
+        if task.origin is not None:
+            return replace(self._follow_data(_as_origin(requirements)), task=task)
+        pins = [
+            pin for use in requirements.volumes if (pin := self._pin(use, requirements)) is not None
+        ]
+        placed = [bool(self._own_places(use, requirements)) for use in requirements.volumes]
+        if requirements.group is not None and not any(placed):
+            pins += filter(None, [self._group_pin(requirements.group, requirements, pins)])
+        if requirements.member_volumes and not any(placed):
+            pins += filter(None, [self._member_pin(requirements)])
+        pins += filter(None, [self._path_pin(requirements, pins if any(placed) else ())])
+        is_new = any(
+            use.kind is not StorageKind.SHARED and not has_place
+            for use, has_place in zip(requirements.volumes, placed, strict=True)
+        )
+        if is_new and sum(map(self._measure_row, requirements.volumes)) > LOCATIONS_LIMIT_BYTES:
+            pins.append((frozenset(), TOO_MANY_LOCATIONS))
+        allowed = [nodes for nodes, _ in pins]
+        if task.pinned_node_id is not None:
+            allowed.append(frozenset(self._loads.keys() & {task.pinned_node_id}))
+        if not allowed:
+            return requirements
+        reasons = tuple(reason for _, reason in pins)
+        return replace(requirements, nodes=frozenset.intersection(*allowed), pins=reasons)
+
+    def take(
+        self, requirements: TaskRequirements, node_id: NodeId
+    ) -> dict[str, tuple[VolumeLocation, ...]]:
+        """Record that a task runs on a node, and return the volume locations that changed."""
+        requirements = _as_origin(requirements)
+        task, node = requirements.task, self._loads[node_id].node
+        changed = {}
+        for use in requirements.volumes:
+            name = use.name if use.name_on is None else use.name_on(node)
+            if use.kind is StorageKind.SHARED or not name:
+                continue
+            previous = self._places.get(name, ())
+            self.effort += len(previous)
+            has_written = any(
+                belongs_to_slot(location, task)
+                and location.node_id == node_id
+                and not location.is_read_only
+                for location in previous
+            )
+            is_network = use.kind is StorageKind.BIND and (
+                filesystem_of(node, name) is Filesystem.NETWORK
+                # An automount point reveals its file system type only after a task has used it.
+                or (
+                    not use.is_movable
+                    and any(p.is_network for p in self._own_places(use, requirements))
+                )
+            )
+            new_location = VolumeLocation(
+                service_name=task.service_name,
+                slot=task.slot,
+                node_id=node_id,
+                engine=requirements.spec.engine,
+                is_network=is_network,
+                is_read_only=use.is_read_only and not has_written,
+            )
+            if new_location in previous:
+                continue
+            other_slots = tuple(place for place in previous if not belongs_to_slot(place, task))
+            if use.kind is StorageKind.ANONYMOUS:
+                # An anonymous volume belongs to one slot at a time.
+                other_slots = tuple(
+                    location
+                    for location in other_slots
+                    if location.service_name != task.service_name
+                )
+            changed[name] = self._places[name] = (*other_slots, new_location)
+            if name in self._by_slot and len(other_slots) == len(previous):
+                self._by_slot[name].setdefault(
+                    (new_location.service_name, new_location.slot), []
+                ).append(new_location)
+            else:
+                self._by_slot.pop(name, None)
+        return changed
+
+    def _member_pin(self, requirements: TaskRequirements) -> Pin | None:
+        """Keep a new member off the nodes that have the data of other members.
+
+        If such a member is not running, the new one would take the only node that it can run on.
+        """
+        task, slots = requirements.task, range(1, requirements.member_count + 1)
+        templates = requirements.member_volumes
+        self.effort += len(self._loads) + len(slots) * len(templates)
+        names = {template.replace(SLOT, str(slot)) for template in templates for slot in slots}
+        taken = frozenset(
+            place.node_id
+            for name in names
+            for place in self._live_places(name)
+            if place.service_name == task.service_name
+            and place.slot in slots
+            and place.slot != task.slot
+            and not place.is_network
+        )
+        if not taken:
+            return None
+        reason = f"other members have their data on {self._names_of(taken)}"
+        return frozenset(self._loads.keys() - taken), reason
+
+    def _path_pin(self, requirements: TaskRequirements, data_pins: Sequence[Pin]) -> Pin | None:
+        """Restrict a task to the nodes that have its host paths, unless its data is elsewhere."""
+        if requirements.path_nodes is None:
+            return None
+        self.effort += len(requirements.path_nodes)
+        nodes = frozenset(self._loads.keys() & requirements.path_nodes)
+        if data_pins and not nodes.intersection(*(allowed for allowed, _ in data_pins)):
+            return None
+        path = requirements.rarest_path
+        return nodes, f"the last deploy found {path} on {self._names_of(nodes)}"
+
+    def _measure_row(self, use: VolumeUse) -> int:
+        """Return the encoded size of a volume's locations.
+
+        If the volume's name depends on the node, return the largest size for any node.
+        """
+        rows = [self._places.get(use.name, ())]
+        if use.name_on is not None and "{{" in use.name:
+            large = [name for name, places in self._places.items() if len(places) > _FEW_LOCATIONS]
+            self.effort += len(self._places) + _TEMPLATE_EFFORT * len(large)
+            rows += (self._places[name] for name in large if may_expand_to(use.name, name))
+        largest = max(rows, key=len)
+        self.effort += len(largest)
+        return encoded_size(largest)
+
+    def _pin(self, use: VolumeUse, requirements: TaskRequirements) -> Pin | None:
+        """Return the placement restriction of one volume or bind mount, if any."""
+        if use.name in self._locked:
+            return frozenset(), self._locked[use.name]
+        is_shared = use.kind is StorageKind.SHARED
+        if not is_shared and (use.is_movable or requirements.task.pinned_node_id is not None):
+            return None
+        if (lost := self._lost_place(use, requirements)) is not None:
+            return frozenset(), describe_loss(use.name, use.kind, lost)
+        places = self._own_places(use, requirements)
+        users = "this slot"
+        if not places:
+            places = self._places_to_follow(use, requirements)
+            users = ", ".join(sorted({place.service_name for place in places})[:_SHOWN_NODES])
+        if not places:
+            return None
+        if any(place.is_network for place in places):
+            nodes = frozenset(
+                node_id
+                for node_id, load in self._loads.items()
+                if filesystem_of(load.node, use.name) is not Filesystem.LOCAL
+            )
+            return nodes, f"{use.name} is a network mount on {self._names_of(nodes)}"
+        nodes = frozenset(place.node_id for place in places)
+        kind = "bind mount" if use.kind is StorageKind.BIND else "volume"
+        return nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}"
+
+    def _lost_place(self, use: VolumeUse, requirements: TaskRequirements) -> LostVolume | None:
+        """Return the lost volume record that blocks a task, if any.
+
+        It belongs either to the task's slot or to a service that the task would share data with.
+        """
+        lost, task = self._lost.get(use.name, ()), requirements.task
+        if not lost or use.kind is StorageKind.SHARED:
+            return next(iter(lost), None)
+        service_losses = [place for place in lost if place.service_name == task.service_name]
+        has_place = bool(self._own_places(use, requirements))
+        for place in service_losses:
+            if place.slot == task.slot or (_inherits(use, requirements) and not has_place):
+                return place
+        follows_others = not service_losses or use.is_common
+        has_copy = any(not place.is_read_only for place in self._places.get(use.name, ()))
+        return lost[0] if follows_others and not has_copy else None
+
+    def _live_places(self, name: str) -> list[VolumeLocation]:
+        places = self._places.get(name, ())
+        self.effort += 1 + len(places)
+        return [place for place in places if place.node_id in self._loads]
+
+    def _own_places(self, use: VolumeUse, requirements: TaskRequirements) -> list[VolumeLocation]:
+        """Return the locations where the task's slot has stored its data.
+
+        For a new host path, this includes locations where the slot used a parent directory or a
+        subdirectory.
+        """
+        names, task = [use.name], requirements.task
+        if use.kind is StorageKind.BIND:
+            self.effort += _FILTER_EFFORT * len(self._paths)
+            names += (path for path in self._paths if are_nested(path, use.name))
+        for name in names:
+            slot_places = self._find_slot(name, task)
+            if not slot_places and _inherits(use, requirements):
+                places = self._live_places(name)
+                slot_places = [
+                    place for place in places if place.service_name == task.service_name
+                ][-1:]
+            if slot_places:
+                return slot_places
+        return []
+
+    def _find_slot(self, name: str, task: Task) -> list[VolumeLocation]:
+        """Return the locations of a task's slot in one volume, on nodes that still exist."""
+        if task.pinned_node_id is not None:
+            return [place for place in self._live_places(name) if belongs_to_slot(place, task)]
+        if name not in self._by_slot:
+            by_slot = self._by_slot[name] = {}
+            for place in self._live_places(name):
+                by_slot.setdefault((place.service_name, place.slot), []).append(place)
+        return self._by_slot[name].get((task.service_name, task.slot), [])
+
+    def _places_to_follow(
+        self, use: VolumeUse, requirements: TaskRequirements
+    ) -> list[VolumeLocation]:
+        """Return the existing locations that constrain a slot's first use of the storage."""
+        places, name = self._live_places(use.name), requirements.task.service_name
+        other_places = [place for place in places if place.service_name != name]
+        has_own = len(other_places) < len(places)
+        # A reader may have an empty copy on a different node than the writer.
+        other_places = [place for place in other_places if not place.is_read_only] or other_places
+        if has_own:
+            # The service's first slot is already placed. Replicas spread unless they share the
+            # storage with another service or with each other.
+            network = [place for place in places if place.is_network]
+            return network or ((other_places or places) if use.is_common else [])
+        if use.kind is StorageKind.BIND:
+            # Services that are constrained to different nodes may each use the same path on their
+            # node.
+            return [place for place in other_places if self._can_run(requirements, place.node_id)]
+        return other_places
+
+    def _group_pin(
+        self, group: StorageGroup, requirements: TaskRequirements, pins: Sequence[Pin]
+    ) -> Pin | None:
+        """Restrict a task to the nodes that have its storage group's data.
+
+        If the group has no data yet, use the nodes that can run the whole group. Return None if the
+        task cannot run on any of them. The deploy has already reported that problem.
+        """
+        names = {spec.name for spec in group.services}
+        nodes = {
+            place.node_id
+            for volume in group.volumes
+            for place in self._live_places(volume)
+            if place.service_name in names and not place.is_network
+        }
+        nodes = nodes or self._nodes_for_all(group.services, requirements.task)
+        usable = frozenset(node_id for node_id in nodes if self._can_run(requirements, node_id))
+        usable = usable.intersection(*(allowed for allowed, _ in pins))
+        if not usable:
+            return None
+        peers = ", ".join(sorted(names - {requirements.task.service_name})[:_SHOWN_NODES])
+        return usable, f"storage shared with {peers} requires {self._names_of(usable)}"
+
+    def _nodes_for_all(self, services: Sequence[ServiceSpec], task: Task) -> set[NodeId]:
+        """Return the nodes that could run all of these services, preferring those with capacity."""
+        all_requirements = [TaskRequirements(task, spec.task) for spec in services]
+        cpu = sum((s.task.reservations.cpu_nano or 0) * s.replicas for s in services)
+        memory = sum((s.task.reservations.memory_bytes or 0) * s.replicas for s in services)
+        compatible = [
+            load
+            for node_id, load in self._loads.items()
+            if all(self._can_run(requirements, node_id) for requirements in all_requirements)
+        ]
+        with_capacity = [
+            load
+            for load in compatible
+            if accepts_tasks(load.node)
+            and load.free_cpu_nano >= cpu
+            and load.free_memory_bytes >= memory
+        ]
+        return {load.node.id for load in with_capacity or compatible}
+
+    def _can_run(self, requirements: TaskRequirements, node_id: NodeId) -> bool:
+        if requirements.path_nodes is not None and node_id not in requirements.path_nodes:
+            return False
+        placement = requirements.spec.placement
+        self.effort += _FILTER_EFFORT * (1 + len(placement.constraints) + len(placement.platforms))
+        return incompatibility(self._loads[node_id].node, requirements) is None
+
+    def _names_of(self, nodes: frozenset[NodeId]) -> str:
+        names = sorted(self._loads[node_id].node.name for node_id in nodes)
+        shown = ", ".join(names[:_SHOWN_NODES]) + (", ..." if len(names) > _SHOWN_NODES else "")
+        return f"node{'s' if len(names) > 1 else ''} {shown}" if names else "no node"
+
+
+def encoded_size(places: Sequence[VolumeLocation]) -> int:
+    """Return the size in bytes of these locations in a volume's row."""
+    return len(msgspec.msgpack.encode(places))
+
+
+def _as_origin(requirements: TaskRequirements) -> TaskRequirements:
+    """Return the requirements of a one-off run as those of the slot that it stands in for."""
+    if requirements.task.origin is None:
+        return requirements
+    return replace(requirements, task=replace(requirements.task.as_origin(), origin=None))
+
+
+def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
+    """Return whether a task takes over data recorded for another slot in the same service."""
+    return requirements.inherits_data or use.kind is StorageKind.ANONYMOUS
+
+
+def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
+    """Explain why a task is waiting for lost data, and which commands unblock it."""
+    command = f"skep volume restore {name}"
+    if kind is StorageKind.BIND:
+        return (
+            f"bind mount {name} was on node {lost.node_name}, which no longer exists: copy the "
+            f"data to a node and run '{command} --existing --node NODE', or start without it by "
+            f"running '{command} --empty'"
+        )
+    if kind is StorageKind.SHARED:
+        return (
+            f"volume {name} predates the cluster restore: restore a backup with '{command} "
+            f"{name}.tar', or, once no old machine is writing to it, keep its current files with "
+            f"'{command} --existing'"
+        )
+    return (
+        f"volume {name} was lost with node {lost.node_name}: restore a backup with '{command} "
+        f"{name}.tar', use the files on a node that has rejoined with '{command} --existing "
+        f"--node {lost.node_name}', or start with an empty volume with '{command} --empty'"
+    )
+
+
+def belongs_to_slot(place: VolumeLocation, task: Task) -> bool:
+    """Return whether a volume location was recorded for the task's slot.
+
+    Slots of a global service are identified by their node.
+    """
+    if task.pinned_node_id is not None:
+        return (place.service_name, place.node_id) == (task.service_name, task.pinned_node_id)
+    return (place.service_name, place.slot) == (task.service_name, task.slot)

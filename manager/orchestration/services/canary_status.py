@@ -1,0 +1,131 @@
+"""Decides which spec changes start, continue or end a canary or blue-green release.
+
+`revisions` calls these functions for every new spec. `canary` has the other transitions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+
+from skep.domain.base import replace
+from skep.domain.releases import release_identity, with_preserved_fields
+from skep.domain.rows.canary import CanaryPhase, CanaryStatus
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.updates import UpdateStatus
+from skep.domain.spec.canary import BUCKETS, FULL_SHARE
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+
+
+def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bool) -> Service:
+    """Return `new`, the service after a spec change, with the status of its canary release."""
+    status, earlier = new.update, old.canary
+    if status is None:
+        return new
+    if new.revision != old.revision:
+        new = replace(new, previous_revision=revision_to_restore(old))
+    # Resuming an update that was paused by an abort tries the canary again.
+    was_aborted = old.update is not None and old.task_revision in old.update.retired_revisions
+    if new.task_revision == old.task_revision and not (was_aborted and status.state.is_active):
+        return replace(new, update=_continued(old, new, status))
+    is_promoted = earlier is not None and not earlier.phase.is_undecided
+    if is_promoted and old.update is not None and old.update.state.is_active:
+        status = replace(status, base_revision=old.revision)
+    canary = None if is_rollback else _start(tx, new, status)
+    retired = _find_retired(tx, old, new, is_promoted=is_promoted)
+    return replace(new, update=replace(status, canary=canary, retired_revisions=retired))
+
+
+def after_rollback(tx: Transaction, old: Service, new: Service) -> Service:
+    """Return `new`, the service after a rollback, with the status of its canary release."""
+    status, canary = new.update, old.canary
+    assert status is not None, new
+    is_promoted = canary is not None and not canary.phase.is_undecided
+    if old.update is not None and canary is not None and canary.phase.keeps_stable:
+        if new.task_revision == canary.revision:
+            # Restoring earlier settings of the same canary must not promote it.
+            continued = replace(new, update=replace(old.update, revision=new.revision))
+            return after_change(tx, old, continued, is_rollback=True)
+        is_promoted = is_promoted and new.task_revision != canary.stable_revision
+        aborted = replace(
+            canary, phase=CanaryPhase.ABORTED, share=0, since_ns=tx.now_ns, verdict=status.reason
+        )
+        status = replace(status, canary=aborted)
+    retired = _find_retired(tx, old, new, is_promoted=is_promoted)
+    return replace(new, update=replace(status, retired_revisions=retired))
+
+
+def revision_to_restore(service: Service) -> int:
+    """Return the revision that undoes the next change, which is never an unpromoted canary."""
+    status, canary = service.update, service.canary
+    is_undecided = canary is not None and canary.phase.is_undecided
+    return status.base_revision if status and is_undecided else service.revision
+
+
+def as_promoted(service: Service, verdict: str, now_ns: int) -> CanaryStatus:
+    """Return the status of a service's undecided release after its promotion."""
+    assert service.canary is not None, service
+    canary = replace(service.canary, verdict=verdict, since_ns=now_ns, is_held=False)
+    if service.spec.canary.is_blue_green:
+        return replace(canary, phase=CanaryPhase.SWITCHED, share=FULL_SHARE)
+    return replace(canary, phase=CanaryPhase.PROMOTED)
+
+
+def select_track(view: View, task: Task, tasks: Iterable[Task]) -> list[Task]:
+    """Return the `tasks` that `task` may replace. A canary task never replaces a stable one."""
+    service = view.get(Service, task.service_id)
+    if service is None or service.canary is None:
+        return list(tasks)
+    return [t for t in tasks if service.is_canary_task(t) == service.is_canary_task(task)]
+
+
+def _continued(old: Service, new: Service, status: UpdateStatus) -> UpdateStatus:
+    """Carry a release over a change that replaces no tasks."""
+    canary = old.canary
+    if canary is None or old.update is None:
+        return status
+    if canary.phase.keeps_stable and not new.spec.canary.is_enabled:
+        verdict = "the strategy was changed to rolling"
+        canary = replace(canary, phase=CanaryPhase.PROMOTED, verdict=verdict, is_held=False)
+    return replace(status, canary=canary, retired_revisions=old.update.retired_revisions)
+
+
+def _start(tx: Transaction, service: Service, status: UpdateStatus) -> CanaryStatus | None:
+    """Return the status of a new release, or None if the update is a rolling one."""
+    spec = service.spec
+    if not spec.canary.is_enabled or not (spec.replicas or spec.autoscale):
+        return None
+    base = tx.get(Revision, revision_id(service.id, status.base_revision))
+    if base is None or _is_restart(base.spec, spec):
+        return None
+
+    def rank(bucket: int) -> bytes:
+        # Each release is tried on different clients.
+        return hashlib.sha256(f"{service.id}.{service.revision}.{bucket}".encode()).digest()
+
+    return CanaryStatus(
+        revision=service.task_revision,
+        stable_revision=base.task_revision or base.number,
+        since_ns=tx.now_ns,
+        bucket_order=tuple(sorted(range(BUCKETS), key=rank)),
+    )
+
+
+def _is_restart(old: ServiceSpec, new: ServiceSpec) -> bool:
+    return release_identity(with_preserved_fields(old, new)) == release_identity(new)
+
+
+def _find_retired(
+    tx: Transaction, old: Service, new: Service, *, is_promoted: bool
+) -> tuple[int, ...]:
+    """Return the task revisions that must get no traffic once `old`'s release is abandoned."""
+    retired = set(() if old.update is None else old.update.retired_revisions)
+    canary = old.canary
+    if canary is not None and canary.phase.keeps_stable:
+        retired.add(canary.stable_revision if is_promoted else canary.revision)
+    if not retired:
+        return ()
+    desired = {task.revision for task in tx.tasks_of_service(old.id) if task.is_wanted}
+    return tuple(sorted((retired & desired) - {new.task_revision}))

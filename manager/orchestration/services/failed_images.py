@@ -1,0 +1,45 @@
+"""Records which pushed images belong to a release that failed or was rolled back.
+
+The record is stored with the image, so it outlives the stack's revisions. A push clears it. A stack
+can only affect its own images, so a preview cannot block an image of production.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.base import replace
+from skep.domain.rows.images import Image, image_users
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core.transaction import Transaction
+
+Specs = Iterable[ServiceSpec]
+
+
+def mark_failed(tx: Transaction, stack: str, abandoned: Specs, base: Specs, failure: str) -> None:
+    """Set `Image.failure` on the images that the `abandoned` specs use and `base` does not."""
+    _set_failure(tx, stack, image_users(abandoned).keys() - image_users(base).keys(), failure)
+
+
+def mark_paused(tx: Transaction, service: Service) -> None:
+    """Set `Image.failure` on the images that a service's paused update introduced."""
+    stack = tx.get(Stack, service.stack_id) if service.stack_id else None
+    if stack is None or service.update is None:
+        return
+    base = tx.get(Revision, revision_id(service.id, service.update.base_revision))
+    failure = f"the update of service {service.name} failed"
+    mark_failed(tx, stack.name, (service.spec,), () if base is None else (base.spec,), failure)
+
+
+def clear_failed(tx: Transaction, stack: str, specs: Specs) -> None:
+    """Clear `Image.failure` on the images of specs that have been released after all."""
+    _set_failure(tx, stack, image_users(specs), "")
+
+
+def _set_failure(tx: Transaction, stack: str, ids: Iterable[str], failure: str) -> None:
+    for id_ in sorted(ids):
+        image = tx.get(Image, id_) if id_.startswith(f"{stack}/") else None
+        if image is not None and bool(image.failure) != bool(failure):
+            tx.update(replace(image, failure=failure))

@@ -1,0 +1,577 @@
+"""Revisions of a service's spec: updating the spec and rolling it back.
+
+These rules determine which changes make running tasks outdated, and when an update starts and ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+
+from skep.domain.base import replace
+from skep.domain.checks.service import ports_collide
+from skep.domain.claims import claims_after
+from skep.domain.ingress import is_router, ports_of
+from skep.domain.releases import release_identity
+from skep.domain.revisions import is_same_release
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.spec.modes import with_replicas
+from skep.domain.spec.service import (
+    Port,
+    Protocol,
+    ServiceSpec,
+    UpdateOrder,
+)
+from skep.domain.spec.stacklabel import labeled_stack
+from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
+from skep.domain.spec.storage import FileReference, content_of
+from skep.domain.updates import find_obstacle, resolve_policy
+from skep.manager.database.store.core.authors import author_of, is_limited
+from skep.manager.database.store.core.tables import KINDS, View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import canary_status, failed_images
+from skep.manager.orchestration.services.previews import pause_new_schedule
+from skep.manager.orchestration.services.runs import with_new_spec
+from skep.manager.orchestration.services.scaling import autoscale_status_after, scale, with_count_of
+from skep.manager.orchestration.services.stopped import as_started
+
+
+def create(tx: Transaction, service: Service) -> None:
+    """Create a service with its first revision."""
+    service = replace(service, spec=with_replicas(service.spec, service.spec.replicas))
+    service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
+    tx.create(service)
+    _add_revision(tx, service, "created")
+
+
+def change(
+    tx: Transaction,
+    service: Service,
+    spec: ServiceSpec,
+    *,
+    start_run: bool = True,
+    is_rollback: bool = False,
+) -> Service:
+    """Apply a new spec to a service and return the updated service.
+
+    An identical spec changes nothing, except that it resumes a paused update and starts a stopped
+    service. A job starts a run with the new spec unless `start_run` is false, as it is during a
+    rollback. A spec that differs only in its replica count scales the service, without a revision.
+    With `is_rollback`, the spec is not released as a canary.
+    """
+    status = service.update
+    if spec == service.spec:
+        if service.is_stopped and (start_run or (status is not None and status.state.is_paused)):
+            service = as_started(service, tx.now_ns)
+            tx.update(service)
+        if status is None or not status.state.is_paused:
+            return service
+        resumed = replace(service, update=_new_update_status(tx, service))
+        resumed = canary_status.after_change(tx, service, resumed, is_rollback=is_rollback)
+        tx.update(resumed)
+        return resumed
+    is_scaling = is_same_release(service.spec, spec)
+    if is_scaling:
+        changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
+    else:
+        changed = _with_spec(tx, service, spec)
+        changed = replace(changed, update=_status_after(tx, service, changed))
+        changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
+    tasks = tx.tasks_of_service(service.id)
+    changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=start_run)
+    changed = pause_new_schedule(tx, service, changed)
+    tx.update(changed)
+    if not is_scaling:
+        _add_revision(tx, changed, "updated")
+    return changed
+
+
+def _as_scaled_by_user(service: Service, now_ns: int) -> Service:
+    status = service.update
+    if status is not None and not status.state.is_on_trial:
+        status = replace(status, is_superseded=True)
+    return replace(as_started(service, now_ns), update=status, scaled_revision=service.revision)
+
+
+def ignore_budget(tx: Transaction, service: Service) -> bool:
+    """Override the disruption budget for a service's update. Return whether one is in progress."""
+    status = service.update
+    if status is None or not status.state.is_active:
+        return False
+    if not status.ignores_budget:
+        tx.update(replace(service, update=replace(status, ignores_budget=True)))
+    return True
+
+
+def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
+    """Return the service with its next revision.
+
+    Its ports are unchanged until the allocator has assigned the new ports. This preserves dynamic
+    port numbers and avoids rejecting clients in the meantime.
+    """
+    number = service.revision + 1
+    task_revision = _task_revision(tx, service, spec, number)
+    is_restart = same_tasks(
+        replace(service.spec, backup=spec.backup, autoscale=spec.autoscale), spec
+    )
+    if service.done_revision == service.task_revision and is_restart:
+        # A one-shot service remains one when it is restarted.
+        service = replace(service, done_revision=task_revision)
+    return replace(
+        as_started(service, tx.now_ns),
+        spec=spec,
+        revision=number,
+        task_revision=task_revision,
+        previous_revision=service.revision,
+        autoscale=autoscale_status_after(service, spec),
+        claims=claims_after(service, spec, tx.now_ns),
+    )
+
+
+def spec_of(view: View, service_id: str, task_revision: int) -> ServiceSpec | None:
+    """Return the spec of a task revision, or None if it is no longer stored.
+
+    Placement and restart policy can change without replacing tasks, so this is the latest spec with
+    this task revision. The stop policy comes from the service's latest spec.
+    """
+    service = view.get(Service, service_id)
+    if service is not None and service.task_revision == task_revision:
+        return service.spec
+    row = latest_revision(view, service_id, task_revision)
+    if row is None:
+        return None
+    if service is None or _is_stopping_rolled_back(view, service):
+        return row.spec
+    return _with_stop_policy_of(row.spec, service.spec)
+
+
+def stack_name(view: View, service: Service | None) -> str:
+    """Return the name of a service's stack, or "" if it has none.
+
+    This includes stacks that exist only as labels set by Docker clients.
+    """
+    if service is None:
+        return ""
+    if service.stack_id is None:
+        return labeled_stack(service.spec.labels)
+    stack = view.get(Stack, service.stack_id)
+    return "" if stack is None else stack.name
+
+
+def affects_stopping(old: Service, new: Service) -> bool:
+    """Return whether a change to a service may affect how its running tasks are stopped."""
+
+    def stop_settings(service: Service) -> tuple[StopPolicy, bool]:
+        status = service.update
+        return stop_policy(service.spec.task.run), status is not None and status.state.is_rollback
+
+    return stop_settings(old) != stop_settings(new)
+
+
+def _is_stopping_rolled_back(view: View, service: Service) -> bool:
+    """Return whether the service's stop policy was restored by a rollback.
+
+    Tasks that the rollback replaces keep their original stop policy, since they may need more time.
+    """
+    status = service.update
+    if status is None or not status.state.is_rollback:
+        return False
+    base = view.get(Revision, revision_id(service.id, status.base_revision))
+    return base is not None and _with_stop_policy_of(service.spec, base.spec) == service.spec
+
+
+def latest_revision(view: View, service_id: str, task_revision: int) -> Revision | None:
+    """Return the latest revision with this task revision.
+
+    A revision without a task revision uses its own number.
+    """
+    rows = [
+        row
+        for row in view.revisions_of(service_id)
+        if (row.task_revision or row.number) == task_revision
+    ]
+    return max(rows, key=lambda row: row.number, default=None)
+
+
+def roll_back(  # noqa: PLR0913 - independent options
+    tx: Transaction,
+    service: Service,
+    to: Revision,
+    reason: str,
+    *,
+    automatic: bool,
+    start_run: bool = True,
+    since: Revision | None = None,
+) -> Service:
+    """Restore the spec of an earlier revision, using the current spec's rollback policy.
+
+    Args:
+        tx: The transaction to write to.
+        service: The service to roll back.
+        to: The revision to restore.
+        reason: Message for the update status.
+        automatic: Whether a failure triggered the rollback. An automatic rollback preserves changes
+            to replicas and stop policy, and a later manual rollback does not return to the failed
+            spec. A manual rollback keeps the replica count; see `with_count_of`.
+        start_run: Whether a job starts a run with the restored spec. An automatic rollback never
+            starts one, because an old migration must not run just because something else failed.
+        since: First revision of the update, against which preserved changes are determined.
+            Defaults to the first revision of the current tasks.
+
+    Returns:
+        The updated service.
+    """
+    since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
+    spec = (
+        _with_changes(tx, since, service, to)
+        if automatic
+        else with_count_of(tx, to.spec, service.spec)
+    )
+    stack, failure = stack_name(tx, service), f"service {service.name} was rolled back"
+    failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
+    failed_images.clear_failed(tx, stack, () if automatic else (spec,))
+    failed = service.update if automatic else None
+    status = UpdateStatus(
+        state=UpdateState.ROLLBACK_STARTED,
+        revision=service.revision,
+        base_revision=to.number,
+        policy=service.spec.rollback,
+        started_at_ns=tx.now_ns,
+        message=reason,
+        reason=reason if failed is None else failed.reason,
+        cause=None if failed is None else failed.cause,
+        is_requested=not automatic,
+    )
+    status = _with_resolved_policy(tx, service, status, spec)
+    rolled_back = replace(_with_spec(tx, service, spec), update=status, image_problem="")
+    if automatic:
+        rolled_back = replace(rolled_back, previous_revision=None)
+    if automatic and service.is_stopped:
+        # Only a user may start a service that a user has stopped. It has no tasks to replace.
+        status = replace(status, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=tx.now_ns)
+        rolled_back = replace(
+            rolled_back, is_stopped=True, queued_at_ns=service.queued_at_ns, update=status
+        )
+    rolled_back = canary_status.after_rollback(tx, service, rolled_back)
+    tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
+    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
+    tx.update(rolled_back)
+    _add_revision(tx, rolled_back, f"{'automatic ' if automatic else ''}rollback to {to.number}")
+    return rolled_back
+
+
+def _with_changes(
+    tx: Transaction, initial: Revision | None, service: Service, to: Revision
+) -> ServiceSpec:
+    """Return the spec of `to` with the scaling and stop policy changes made since `initial`."""
+    spec = to.spec if to.spec.autoscale is None else with_count_of(tx, to.spec, service.spec)
+    if initial is None:
+        return spec
+    is_scaled = service.scaled_revision >= max(initial.number, to.number + 1)
+    if is_scaled or initial.spec.replicas != service.spec.replicas:
+        spec = with_count_of(tx, spec, service.spec)
+    if _with_stop_policy_of(initial.spec, service.spec) != initial.spec:
+        spec = _with_stop_policy_of(spec, service.spec)
+    return spec
+
+
+def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
+    """Return whether a retained revision of a service has this spec.
+
+    The fields that a rollback carries over are ignored: replicas, forced restarts and the stop
+    policy.
+    """
+
+    def matches(old: ServiceSpec) -> bool:
+        task = replace(old.task, force_update=spec.task.force_update)
+        return _with_stop_policy_of(replace(old, replicas=spec.replicas, task=task), spec) == spec
+
+    return matches(service.spec) or any(matches(row.spec) for row in view.revisions_of(service.id))
+
+
+def rollback_target(tx: Transaction, service: Service) -> Revision | None:
+    """Return the target revision of an automatic rollback.
+
+    Return None if that revision is no longer stored or has the same tasks as the current spec.
+    """
+    status = service.update
+    if status is None:
+        return None
+    row = tx.get(Revision, revision_id(service.id, status.base_revision))
+    is_same = row is None or release_identity(row.spec) == release_identity(service.spec)
+    return None if is_same else row
+
+
+def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
+    """Return why an earlier spec cannot be restored, or "" if it can."""
+    conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
+    return missing_file(tx, spec) if conflict is None else conflict[1]
+
+
+def published_port_conflict(
+    tx: Transaction, spec: ServiceSpec, exclude: Iterable[str] = ()
+) -> tuple[int, str] | None:
+    """Find the first port in a spec that another service already publishes.
+
+    Services named in `exclude` are ignored.
+
+    Returns:
+        The index of the port and an error message, or None if there is no conflict.
+    """
+    return find_port_conflict(spec, find_publishers(tx, (spec,), exclude))
+
+
+Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
+"""Published ports by number and protocol, each with the name of its service."""
+
+
+def find_publishers(
+    tx: Transaction, specs: Collection[ServiceSpec], exclude: Iterable[str] = ()
+) -> Publishers:
+    """Find the other services that publish any of the port numbers in `specs`.
+
+    Services named in `specs` or `exclude` are ignored.
+    """
+    requested = {port.published for spec in specs for port in spec.ports} - {None}
+    if not requested:
+        return {}
+    excluded_names = {spec.name for spec in specs}.union(exclude)
+    taken: Publishers = {}
+    for service in tx.all(Service):
+        if service.name in excluded_names:
+            continue
+        # The ingress router listens on the host network of the nodes, and receives the requests for
+        # all hosts there.
+        numbers = ports_of(service.spec) if is_router(service.spec) else ()
+        router_ports = (Port(target=number, published=number) for number in numbers)
+        for port in (*(service.ports or ()), *service.spec.ports, *router_ports):
+            if port.published in requested:
+                taken.setdefault((port.published, port.protocol), {})[port] = service.name
+    return taken
+
+
+def find_port_conflict(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
+    """Return the index of the spec's first conflicting port and an error message, or None."""
+    for index, port in enumerate(spec.ports if taken else ()):
+        for other_port, owner in taken.get((port.published, port.protocol), {}).items():
+            if ports_collide(port, other_port):
+                name = f"{port.published}/{port.protocol.value}"
+                return index, f"port {name} is already published by service {owner!r}"
+    return None
+
+
+def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:
+    """Return the index of the spec's first unusable network and an error message, or None."""
+    for index, use in enumerate(spec.task.networks):
+        network = view.named(Network, use.network)
+        if network is None:
+            return index, f"network {use.network!r} not found"
+        if network.is_removing:
+            return index, f"network {use.network!r} is being removed"
+    return None
+
+
+def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:
+    """Yield the specs from which a service may still create tasks without user action.
+
+    Each spec is paired with a flag that is true for earlier specs, meaning the automatic rollback
+    target and the specs of tasks that have not been updated yet.
+    """
+    yield service.spec, False
+    numbers = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
+    numbers.discard(service.task_revision)
+    if service.update is not None and service.update.state.is_on_trial:
+        numbers.add(service.update.base_revision)
+    for number in sorted(numbers):
+        row = view.get(Revision, revision_id(service.id, number))
+        if row is not None:
+            yield row.spec, True
+
+
+def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], FileReference]]:
+    """Yield the configs and secrets that a spec uses."""
+    for use in spec.task.run.configs:
+        yield Config, use
+    for use in (*spec.task.run.secrets, *content_of(spec.task.run.mounts)):
+        yield Secret, use
+
+
+def missing_file(view: View, spec: ServiceSpec) -> str:
+    """Return an error message if an earlier spec uses a removed config or secret, or "" otherwise.
+
+    A different object with the same name does not count as a replacement.
+    """
+    for kind, use in files_of(spec):
+        if view.get(kind, use.id) is None:
+            return f"{KINDS[kind]} {use.name!r} of that revision was removed"
+    return ""
+
+
+# ------------------------------------------------------------------------- comparing specs
+
+
+def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether changing from `old` to `new` makes existing tasks outdated."""
+    return release_identity(old) != release_identity(new)
+
+
+def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether two specs produce the same tasks.
+
+    Labels are compared because templates may refer to them, and backup and queue settings because
+    their commands run in the tasks.
+    """
+    task = replace(new.task, force_update=old.task.force_update)
+    has_same_commands = (old.backup, old.queue_source) == (new.backup, new.queue_source)
+    return has_same_commands and (old.labels, old.task) == (new.labels, task)
+
+
+def _with_stop_policy_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
+    """Return `spec` with the stop policy of `source`, except for pre-stop hooks.
+
+    Hooks are tied to a revision, because their commands may exist only in that revision's image.
+    """
+    policy = replace(stop_policy(source.task.run), pre_stop=spec.task.run.pre_stop)
+    run = with_stop_policy(spec.task.run, policy)
+    return replace(spec, task=replace(spec.task, run=run))
+
+
+def _task_revision(tx: Transaction, service: Service, spec: ServiceSpec, number: int) -> int:
+    """Return the task revision for a spec.
+
+    This is the current task revision if the tasks are unchanged, an earlier one if it has the same
+    tasks, or else `number`.
+    """
+    task_identity = release_identity(spec)
+    if task_identity == release_identity(service.spec):
+        return service.task_revision
+    for row in sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True):
+        is_stored = tx.get(Revision, revision_id(service.id, row.task_revision)) is not None
+        if is_stored and release_identity(row.spec) == task_identity:
+            return row.task_revision
+    return number
+
+
+def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus | None:
+    """Return the update status for a service with a new spec."""
+    status = old.update
+    if new.task_revision != old.task_revision:
+        return _new_update_status(tx, new, before=old)
+    if status is None or not (status.state.is_on_trial or status.state.is_paused):
+        return status
+    if status.state.is_paused and not _is_operational(old.spec, new.spec):
+        return _new_update_status(tx, new, before=old)
+    if status.state.is_on_trial:
+        # The tasks are the same, though there may be more of them, so the update in progress
+        # continues.
+        status = replace(status, revision=new.revision)
+        if new.spec.update == old.spec.update:
+            return status
+        return _with_resolved_policy(tx, new, replace(status, policy=new.spec.update), new.spec)
+    return status
+
+
+def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether two specs differ only in scaling, restart policy and stop policy.
+
+    Such a change does not resume a paused update.
+    """
+    run = with_stop_policy(old.task.run, stop_policy(new.task.run))
+    same = replace(old.task, run=run, restart=new.task.restart)
+    return replace(old, task=same, replicas=new.replicas, autoscale=new.autoscale) == new
+
+
+def _new_update_status(
+    tx: Transaction, service: Service, before: Service | None = None
+) -> UpdateStatus:
+    """Build the status of a new update.
+
+    If an earlier update has not succeeded, its rollback target is carried over.
+    """
+    before = before or service
+    status = before.update
+    on_trial = status is not None and status.state.is_on_trial
+    new_status = UpdateStatus(
+        state=UpdateState.UPDATING,
+        revision=service.revision,
+        base_revision=status.base_revision if status and on_trial else before.revision,
+        policy=service.spec.update,
+        started_at_ns=tx.now_ns,
+        message="update in progress",
+    )
+    return _with_resolved_policy(tx, service, new_status, service.spec)
+
+
+def _with_resolved_policy(
+    tx: Transaction, service: Service, status: UpdateStatus, spec: ServiceSpec
+) -> UpdateStatus:
+    """Return the update status with defaults filled in for the unset policy fields of `spec`.
+
+    The resolved policy applies until the change finishes.
+    """
+
+    def nodes() -> Iterator[Node]:
+        # Read the nodes lazily, because few services need them.
+        yield from tx.all(Node)
+
+    tasks = tuple(tx.tasks_of_service(service.id))
+    running = {task.revision for task in tasks if task.status.is_up}
+    old = (spec_of(tx, service.id, revision) or spec for revision in running)
+    # A canary or blue-green strategy declares that the tasks of two revisions may overlap.
+    may_overlap = spec.canary.is_enabled and service.spec.canary.is_enabled
+    blocker = None if may_overlap else find_obstacle(spec, tasks, nodes(), old)
+    policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)
+    is_order_inferred = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
+    return replace(status, policy=policy, may_stop_first=is_order_inferred)
+
+
+def _add_revision(tx: Transaction, service: Service, note: str) -> None:
+    tx.create(
+        Revision(
+            id=revision_id(service.id, service.revision),
+            service_id=service.id,
+            number=service.revision,
+            spec=service.spec,
+            task_revision=service.task_revision,
+            note=note,
+            author=author_of(tx),
+            is_confined=is_confined(tx, service, service.spec),
+        )
+    )
+
+
+def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> bool:
+    """Return whether the task configuration in `spec` was authored by a deployer.
+
+    `service` is None for a new service. Scaling, restarting and rolling back never change the
+    result. An admin takes over a deployer's service only by changing its mounts, since other
+    changes do not imply that the mounts were reviewed.
+    """
+    rows = () if service is None else tx.revisions_of(service.id)
+    earlier = sorted(rows, key=lambda row: row.number, reverse=True)
+    for row in earlier:
+        if same_tasks(row.spec, spec):
+            return row.is_confined
+    mounts = spec.task.run.mounts
+    if is_limited(tx.caller) or any(
+        row.is_confined and row.spec.task.run.mounts == mounts for row in earlier[:1]
+    ):
+        return True
+    stack = None if service is None else tx.get(Stack, service.stack_id or "")
+    if stack is None:
+        return False
+    current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    return current is not None and is_confined_in(current, spec)
+
+
+def is_confined_in(revision: StackRevision, spec: ServiceSpec) -> bool:
+    """Return whether a stack revision has a matching deployer-authored service.
+
+    Services are matched by name and mounts.
+    """
+    return spec.name in revision.confined_services and any(
+        old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
+        for old in revision.spec.services
+    )

@@ -1,0 +1,88 @@
+"""The order in which the services of a stack stop, start and restart on request.
+
+A request marks all of its services as queued in one transaction. The orchestrator takes each one
+off the queue when it is that service's turn: a service stops after its dependents, and starts or
+restarts after its dependencies.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.holds import ServiceHold
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.order import Condition
+from skep.manager.database.store.core.tables import View
+
+
+def as_started(service: Service, now_ns: int) -> Service:
+    """Return the service queued to start if it is stopped, or else the same object."""
+    if not service.is_stopped:
+        return service
+    return replace(service, is_stopped=False, queued_at_ns=_queue_time(service, now_ns))
+
+
+def as_stopped(service: Service, now_ns: int) -> Service:
+    """Return the service queued to stop."""
+    return replace(service, is_stopped=True, queued_at_ns=_queue_time(service, now_ns))
+
+
+def _queue_time(service: Service, now_ns: int) -> int | None:
+    return None if service.spec.mode.is_job else now_ns
+
+
+def find_blocker(view: View, service: Service, hold: ServiceHold | None = None) -> str:
+    """Return the name of a service that a queued service must wait for, or "" if there is none.
+
+    With `hold`, the service is stopping or starting because of that hold.
+    """
+    is_stop = service.is_stopped if hold is None else not hold.is_released
+    stack = view.get(Stack, service.stack_id or "")
+    edges: dict[str, list[tuple[str, Condition]]] = {}
+    for item in () if stack is None else stack.spec.dependencies:
+        source, target = (item.on, item.service) if is_stop else (item.service, item.on)
+        edges.setdefault(source, []).append((target, item.condition))
+    pending = edges.pop(service.name, [])
+    while pending:
+        name, condition = pending.pop()
+        other = view.named(Service, name)
+        if other is None or other.stack_id != service.stack_id:
+            continue
+        if _is_stopping(view, other) if is_stop else _is_starting(view, other, condition):
+            return name
+        # The dependency may be indirect, for example through a migration.
+        pending += edges.pop(name, [])
+    return ""
+
+
+def _is_stopping(view: View, service: Service) -> bool:
+    tasks = view.tasks_of_service(service.id)
+    holds = [hold for hold in service.holds if not (hold.is_released or service.spec.mode.is_job)]
+    return any(
+        (service.is_stopped or any(hold.covers(task.slot) for hold in holds))
+        and _is_alive(view, task)
+        for task in tasks
+    )
+
+
+def _is_alive(view: View, task: Task) -> bool:
+    node = view.get(Node, task.node_id or "")
+    return not task.is_terminal and node is not None and node.state is not NodeState.DOWN
+
+
+def _is_starting(view: View, service: Service, condition: Condition) -> bool:
+    if service.is_stopped or service.spec.mode.is_job:
+        return False
+    if service.queued_at_ns is not None or (service.update and service.update.state.is_active):
+        return True
+    tasks = tuple(view.tasks_of_service(service.id))
+    states = {task.status.state for task in tasks if task.is_wanted}
+    if any(task.is_wanted and task.status.is_available for task in tasks):
+        return False
+    if states & {TaskState.STARTING, TaskState.RUNNING} and condition is Condition.STARTED:
+        return False
+    # The replacements of stopped tasks may not have been created yet.
+    latest = max(tasks, key=lambda task: task.created_at_ns, default=None)
+    return bool(states) or (latest is not None and latest.status.state is TaskState.SHUTDOWN)

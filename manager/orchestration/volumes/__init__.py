@@ -1,0 +1,1 @@
+"""Rules that keep a service together with its data."""

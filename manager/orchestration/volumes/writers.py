@@ -1,0 +1,126 @@
+"""Handover of storage from one service to another.
+
+Services that are deployed together may share storage. A service that takes over storage from
+another service must not share it, so it waits until the previous writer's tasks have exited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState
+from skep.domain.spec.service import ServiceSpec, UpdateOrder
+from skep.domain.storage import (
+    has_writable_storage,
+    may_retain_anonymous_volumes,
+    write_same_storage,
+    writes_to_any,
+)
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.oneoffs import find_excluding_runs
+from skep.manager.orchestration.services.revisions import spec_of
+
+
+def previous_writers(view: View, service: Service) -> list[Task]:
+    """Return the tasks of other services that must exit before a task of this service starts.
+
+    These tasks write to the service's storage and may still be running. Their service is its
+    predecessor in a rename, is being removed, or no longer mounts that storage. A task on a lost
+    node counts only if it is fenced, since nothing else would ever report its exit.
+
+    A one-off run of the service's default command also counts as a writer.
+    """
+    if service.spec.update.order is UpdateOrder.START_FIRST:
+        return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
+    volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
+    mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
+    # The services that its anonymous volumes have belonged to.
+    volume_owners = {
+        name for mount in mounts if service.name in mount.services for name in mount.services
+    }
+    if not volume_owners and not has_writable_storage(service.spec):
+        return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
+    service_tasks = tuple(view.tasks_of_service(service.id))
+    retained = {name for task in service_tasks for _, name in task.volumes}
+    targets = _target_specs(view, service)
+    writers = _excluding_tasks(view, service)
+    for other_service in view.all(Service):
+        if service.name in other_service.successors and not other_service.is_removing:
+            tasks = view.tasks_of_service(other_service.id)
+            writers += (
+                task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)
+            )
+        elif other_service.id != service.id and (
+            other_service.name in volume_owners
+            or other_service.name in targets
+            or _is_changing(other_service)
+        ):
+            target = targets.get(other_service.name, other_service.spec)
+            # Comparing mounts is slow, and gives the same result for all tasks of a revision.
+            is_handing_over: dict[int, bool] = {}
+            for task, spec in _live_tasks(view, other_service):
+                if task.revision not in is_handing_over:
+                    is_handing_over[task.revision] = (
+                        write_same_storage(spec, service.spec)
+                        and (other_service.is_removing or not write_same_storage(spec, target))
+                        and not _has_written(view, service_tasks, spec)
+                    )
+                has_volume = any(name in retained for _, name in task.volumes)
+                inherits_volumes = other_service.is_removing and (
+                    other_service.name in volume_owners
+                    or (
+                        bool(task.volumes)
+                        and writes_to_any(service.spec, (name for _, name in task.volumes))
+                    )
+                )
+                if has_volume or inherits_volumes or is_handing_over[task.revision]:
+                    writers.append(task)
+    return writers
+
+
+def _excluding_tasks(view: View, service: Service) -> list[Task]:
+    """Return the tasks of the one-off runs that exclude the service, even if not yet scheduled."""
+    tasks: list[Task] = []
+    for run in find_excluding_runs(view, service):
+        tasks += (t for t in view.tasks_of_service(run.id) if t.is_wanted and t.node_id is None)
+        tasks += (task for task, _ in _live_tasks(view, run))
+    return tasks
+
+
+def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:
+    """Return the specs that the stack's services will have once their dependencies are met."""
+    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+    if stack is None or stack.update is None or stack.update.state.is_rollback:
+        return {}
+    waiting = {change.name for change in stack.update.services if change.is_waiting}
+    return {spec.name: spec for spec in stack.spec.services if spec.name in waiting}
+
+
+def _is_changing(service: Service) -> bool:
+    status = service.update
+    is_updating = status is not None and (status.state.is_active or status.state.is_paused)
+    return service.is_removing or is_updating
+
+
+def _live_tasks(view: View, service: Service) -> Iterator[tuple[Task, ServiceSpec]]:
+    for task in view.tasks_of_service(service.id):
+        node = None if task.node_id is None else view.get(Node, task.node_id)
+        spec = spec_of(view, service.id, task.revision)
+        if task.is_terminal or node is None or spec is None:
+            continue
+        if node.state is not NodeState.DOWN or spec.task.is_exclusive:
+            yield task, spec
+
+
+def _has_written(view: View, tasks: tuple[Task, ...], writer_spec: ServiceSpec) -> bool:
+    """Return whether any of the tasks has already run alongside a writer with `writer_spec`."""
+    started = {
+        (task.service_id, task.revision)
+        for task in tasks
+        if task.healthy_at_ns is not None or task.desired_state is DesiredState.RUNNING
+    }
+    specs = (spec_of(view, *revision) for revision in started)
+    return any(spec is not None and write_same_storage(spec, writer_spec) for spec in specs)

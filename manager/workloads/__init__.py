@@ -1,0 +1,1 @@
+"""Rules for the objects that users write: stacks, images, nodes and other resources."""

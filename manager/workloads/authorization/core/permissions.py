@@ -1,0 +1,282 @@
+"""Checks a user's permissions inside the transaction that makes the change.
+
+Deployers can modify the objects in their stacks, and can use the configs, secrets, networks and
+volumes of those stacks. Configs and networks that belong to no stack are available to everyone.
+Some service options are restricted to admins (see `skep.domain.options`). The same rules apply to
+stacks deployed with Docker, which exist only as labels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+
+from skep.domain.base import ServiceId, StackId, replace
+from skep.domain.identity import Caller
+from skep.domain.ingress import INGRESS_LABELS
+from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.rows.objects import (
+    Config,
+    IdempotencyRecord,
+    Network,
+    Object,
+    ProcessUse,
+    Revision,
+    Secret,
+    Service,
+    Task,
+    Volume,
+)
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
+from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import CallError
+from skep.manager.database.store.core.authors import UNKNOWN_USER
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.identity import permissions
+from skep.manager.orchestration.services.revisions import same_tasks
+from skep.manager.workloads.authorization.core.allowed_ports import check_ports
+from skep.manager.workloads.authorization.core.ownership import (
+    Owners,
+    check_name,
+    check_row,
+    denied,
+    describe_limits,
+    describe_user,
+)
+from skep.manager.workloads.authorization.core.spec_permissions import (
+    check_hosts,
+    check_spec,
+    find_admin_option,
+    process_use,
+)
+from skep.manager.workloads.resources.core.volumes import only_changes_removed_volumes
+
+# Rows that are written as a side effect of other changes.
+_BOOKKEEPING_KINDS = (IdempotencyRecord, Revision, StackRevision, AuditEntry)
+
+
+def limited_user(view: View, caller: Caller | None) -> User | None:
+    """Return the calling user if their role is limited.
+
+    Returns:
+        The user, or None for admins, managers and internal calls.
+
+    Raises:
+        CallError: The user has been removed.
+    """
+    if caller is None or not caller.identity.role.is_limited:
+        return None
+    user = view.get(User, caller.identity.name)
+    if user is None:
+        raise denied(f"user {caller.identity.name!r} no longer exists")
+    return user
+
+
+def check_writes(tx: Transaction, user: User) -> None:
+    """Raise CallError if a transaction modifies anything outside the user's permissions."""
+    owners = Owners(tx)
+    for before, after in tx.rows():
+        if only_changes_removed_volumes(before, after):
+            continue  # The volume rows are checked separately.
+        for row in (before, after):
+            if row is not None and not isinstance(row, _BOOKKEEPING_KINDS):
+                check_row(user, row, owners)
+        if before is None and isinstance(after, Network | Config | Secret):
+            check_name(user, after, owners)
+        # A run uses only what its service already uses; see `oneoffs`.
+        if isinstance(after, Service) and after.one_off is None:
+            check_service(tx, user, before, after, owners)
+        if isinstance(after, Secret):
+            _check_certificate(user, after)
+        if isinstance(after, Volume):
+            _check_options(user, after)
+    for existing, service in _find_stored_specs(tx):
+        check_service(tx, user, existing, service, owners)
+
+
+def check_service(
+    view: View, user: User, before: Object | None, after: Service, owners: Owners | None = None
+) -> None:
+    """Raise CallError if the user may not apply this spec to a service.
+
+    `before` is the service's previous row, or None for a new service.
+    """
+    owners = owners or Owners(view)
+    if before is None:
+        check_name(user, after, owners)
+    check_spec(view, user, before, after, owners)
+    check_hosts(user, before, after, owners)
+    check_ports(view, user, before, after)
+
+
+def stack_deployer(stack: str) -> User:
+    """Return a placeholder deployer restricted to `stack`, for specs with an unknown author."""
+    return User(id=UNKNOWN_USER, role=UserRole.DEPLOYER, stacks=(stack,))
+
+
+def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Service]]:
+    """Yield the specs that a transaction stores in a stack but does not apply yet.
+
+    Each item is a pair of the existing service, if any, and the service with that spec applied.
+    """
+    stored: dict[ServiceSpec, StackId] = {}
+    for before, after in tx.rows():
+        if isinstance(after, Stack):
+            old = set(before.spec.services) if isinstance(before, Stack) else set()
+            stored.update((spec, after.id) for spec in after.spec.services if spec not in old)
+        if before is None and isinstance(after, StackRevision) and after.is_checked:
+            stored.update((spec, after.stack_id) for spec in after.spec.services)
+    for spec, stack_id in stored.items():
+        existing = tx.named(Service, spec.name)
+        if existing is None or existing.spec != spec:
+            yield existing, Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack_id)
+
+
+def check_processes(tx: Transaction) -> None:
+    """Raise CallError if a service needs the process engine and that engine is disabled.
+
+    Existing services are allowed as long as their tasks do not change.
+    """
+    if process_use(tx) is not ProcessUse.OFF:
+        return
+    for before, after in tx.rows():
+        if not isinstance(after, Service) or after.spec.task.engine != PROCESS:
+            continue
+        if not isinstance(before, Service) or not same_tasks(before.spec, after.spec):
+            raise denied(
+                f"spec.task.engine: service {after.name!r} must run in a container because the "
+                "process engine is disabled in this cluster (see 'skep cluster update "
+                "--processes')"
+            )
+
+
+def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
+    """Raise CallError (PERMISSION_DENIED) for the first row outside the user's stacks."""
+    owners = Owners(view)
+    for row in rows:
+        check_row(user, row, owners)
+
+
+def check_exec(view: View, user: User, task: Task) -> None:
+    """Raise CallError unless the user may execute commands in a task.
+
+    The task must be in one of the user's stacks and must not use admin-only options.
+    """
+    check_row(user, task, Owners(view))
+    if option := find_admin_option(view, task.service_id, task.revision):
+        raise denied(
+            f"only admins may execute commands in task {task.name} because it has {option}"
+        )
+
+
+def check_volume(view: View, user: User, volume: Volume) -> None:
+    """Raise CallError unless the user may access a volume's files.
+
+    The volume must be in one of the user's stacks and must not be backed by a host directory.
+    """
+    owners = Owners(view)
+    check_row(user, volume, owners)
+    _check_options(user, volume, owners.admin_volumes.get(volume.name, ""))
+
+
+def is_admin_volume(view: View, volume: Volume) -> bool:
+    """Return whether a volume's driver or options restrict its files to admins."""
+    defined_with = Owners(view).admin_volumes.get(volume.name, "")
+    user = stack_deployer(volume.stack)
+    return bool(_denial_reason(partial(_check_options, user, volume, defined_with)))
+
+
+def service_permissions(view: View, caller: Caller | None, service: Service) -> Permissions:
+    """Return the caller's permissions on a service.
+
+    Raises:
+        CallError: The user has been removed.
+    """
+    stored = tuple(view.revisions_of(service.id))
+    task_revisions = {row.task_revision or row.number for row in stored}
+    user = limited_user(view, caller)
+    if user is None:
+        numbers = tuple(row.number for row in stored)
+        return Permissions(
+            can_read_logs=True, revisions=numbers, exec_revisions=tuple(task_revisions)
+        )
+    owners = Owners(view)
+    scope_denial = _denial_reason(partial(check_row, user, service, owners))
+    denial = scope_denial or _denial_reason(partial(_check_role, caller, "UpdateService"))
+    if denial:
+        return Permissions(can_read_logs=not scope_denial, refusal=denial)
+
+    def check(row: Revision) -> None:
+        # Updating the current spec keeps the options that it already has.
+        before = None if row.number == service.revision else service
+        check_spec(view, user, before, replace(service, spec=row.spec), owners)
+
+    return Permissions(
+        can_read_logs=True,
+        revisions=tuple(row.number for row in stored if not _denial_reason(partial(check, row))),
+        exec_revisions=tuple(
+            number for number in task_revisions if not find_admin_option(view, service.id, number)
+        ),
+    )
+
+
+def stack_permissions(view: View, caller: Caller | None, name: str) -> Permissions:
+    """Return the caller's permissions on the named stack, which need not exist.
+
+    Raises:
+        CallError: The user has been removed.
+    """
+    user = limited_user(view, caller)
+    if user is None:
+        return Permissions(can_read_logs=True)
+    if not user.covers(name):
+        return Permissions(refusal=f"{describe_limits(user)} and cannot access stack {name!r}")
+    return Permissions(
+        can_read_logs=True, refusal=_denial_reason(partial(_check_role, caller, "DeployStack"))
+    )
+
+
+def _check_role(caller: Caller | None, call: str) -> None:
+    if caller is not None:
+        permissions.check(f"skep.v1.Control/{call}", caller)
+
+
+def _denial_reason(check: Callable[[], None]) -> str:
+    """Run a check and return its error message, or "" if it passes."""
+    try:
+        check()
+    except CallError as error:
+        return error.message
+    return ""
+
+
+def _check_certificate(user: User, secret: Secret) -> None:
+    """Reject an ingress router certificate from a limited user.
+
+    The certificate could cover other users' hostnames.
+    """
+    labels = (name for name, _ in secret.spec.labels if name.startswith(INGRESS_LABELS))
+    if not user.covers("") and (label := next(labels, "")):
+        raise denied(f"{describe_limits(user)}; secret {secret.name!r} has the label {label!r}")
+
+
+def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
+    """Reject a volume that is backed by a host directory, since it would expose the host's files.
+
+    `defined_with` describes any admin-only options that a service sets for the volume but that are
+    missing from its row.
+    """
+    mount = Mount(
+        kind=MountKind.VOLUME,
+        source=volume.name,
+        target="/",
+        driver=volume.driver,
+        driver_options=volume.driver_options,
+    )
+    if description := find_unsafe_mount(mount) or defined_with:
+        raise denied(
+            f"volume {volume.name!r}: only admins may use {description}, not {describe_user(user)}"
+        )

@@ -1,0 +1,126 @@
+"""Authorizes writes made by API calls, and deferred writes made on a caller's behalf.
+
+Both go through `check_writes`. A deferred write is checked against the state at that time, so it
+fails if its author has since been removed or has run out of quota. Two kinds are exempt because
+they must always succeed: restoring a previously deployed spec, and finishing a removal.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import ServiceId
+from skep.domain.identity import Caller
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
+from skep.errors import CallError, Code
+from skep.manager.database.store.core.authors import UNKNOWN_USER
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import revisions
+from skep.manager.workloads.authorization.core import oneoffs, permissions, spec_limits
+from skep.manager.workloads.authorization.core.previews import admission
+from skep.manager.workloads.resources.core import quotas
+
+
+def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
+    """Reject a transaction that violates its author's permissions, quota, or cluster policy.
+
+    Args:
+        tx: The transaction, after all of its writes.
+        user: The transaction's author, if the author is a limited user.
+        usage: That user's resource usage before the transaction.
+
+    Raises:
+        CallError: A write is not allowed.
+    """
+    permissions.check_processes(tx)
+    # This comes first, because the other checks take longer for larger specs.
+    spec_limits.check_sizes(tx, user)
+    if user is not None:
+        assert usage is not None, user.id
+        permissions.check_writes(tx, user)
+        quotas.check_quota(tx, user, usage)
+        spec_limits.check_totals(tx, user)
+    oneoffs.check_writes(tx, user)
+    admission.check_writes(tx, user)
+
+
+def check_deferred_step(
+    step: Transaction, before: View, stack: Stack, caller: Caller, *, rollback: bool
+) -> None:
+    """Reject a step of a stack update that its author is not allowed to make.
+
+    Args:
+        step: The writes of the step.
+        before: The state before the step.
+        stack: The stack before the step.
+        caller: The author of the update.
+        rollback: Whether the step is part of an automatic rollback.
+
+    Raises:
+        CallError: A write is not allowed, or the author has been removed.
+    """
+    if rollback:
+        _check_rollback(step, before, stack, caller)
+    else:
+        _check_as(step, before, _find_user(before, caller, stack))
+
+
+def check_late_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
+    """Reject the rollback of a completed release unless its author could request it now.
+
+    The release has freed the quota that the previous revision used, so this rollback is not exempt
+    from any check. The arguments are those of `check_deferred_step`.
+
+    Raises:
+        CallError: A write is not allowed, or the author has been removed.
+    """
+    _check_rollback(step, before, stack, caller)
+    after = step.get(Stack, stack.id)
+    assert after is not None, stack.id
+    assert stack.update is not None, stack.id
+    user = _find_user(before, caller, stack)
+    _check_as(step, before, user)
+    # Later steps recreate the services that the release has pruned.
+    later = Transaction(step, step.now_ns)
+    later.caller = caller
+    for spec in after.spec.services:
+        is_gone = spec.name in stack.update.removed and step.named(Service, spec.name) is None
+        if is_gone and not spec.mode.is_job:
+            service_id = ServiceId(f"restored.{spec.name}")
+            later.create(Service(id=service_id, name=spec.name, spec=spec, stack_id=stack.id))
+    _check_as(later, step, user)
+
+
+def _check_as(step: Transaction, before: View, user: User | None) -> None:
+    check_writes(step, user, None if user is None else quotas.count_usage(before, user))
+
+
+def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
+    """Authorize any specs in a rollback that have never been deployed.
+
+    Such a spec may come from a revision that was never authorized. It must be allowed both for the
+    author and for a deployer of the stack.
+    """
+    assert stack.update is not None, stack.id
+    for old, new in step.rows():
+        if not isinstance(new, Service):
+            continue
+        if isinstance(old, Service):
+            has_run = old.spec == new.spec or revisions.has_run(before, old, new.spec)
+        else:
+            has_run = new.name in stack.update.restorable
+        if not has_run:
+            _check_as(step, before, _find_user(before, caller, stack))
+            permissions.check_service(step, permissions.stack_deployer(stack.name), old, new)
+
+
+def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
+    """Return the author if it is a limited user. Raise CallError if the user has been removed."""
+    role, name = caller.identity.role, caller.identity.name
+    if name == UNKNOWN_USER:
+        return permissions.stack_deployer(stack.name)
+    user = view.get(User, name)
+    if role.is_user and (user is None or user.role.certificate_role is not role):
+        raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")
+    return user if role.is_limited else None

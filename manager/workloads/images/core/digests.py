@@ -1,0 +1,200 @@
+"""Pins service images to digests when a service is created or updated.
+
+This makes all tasks of a revision run the same content, even if the tag moves.
+
+As in the Docker CLI's `service` and `stack` commands, failing to resolve a digest does not reject
+the service. In addition, an unchanged image keeps its digest if the registry is unreachable, so
+that a redeploy does not replace any tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from skep.domain.base import Struct, pairs, replace
+from skep.domain.messages.control import (
+    CreateServiceRequest,
+    DeployStackRequest,
+    DeployStackResponse,
+    ResolveImage,
+    UpdateServiceRequest,
+)
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
+from skep.domain.spec.container import PullPolicy
+from skep.domain.spec.imagename import parse_builtin_image, registry_of
+from skep.domain.spec.service import DOCKER, ServiceSpec
+from skep.domain.spec.stacklabel import labeled_stack
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.images.core import promotion, running
+from skep.manager.workloads.images.core.registry import with_digest
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+Q = TypeVar("Q", bound=Struct)
+A = TypeVar("A", bound=Struct)
+
+
+@dataclass(frozen=True)
+class Pin:
+    """The result of resolving an image: its digest, and the error if the lookup failed.
+
+    Both are set if a previous digest is reused. Both are empty if no registry was queried.
+    """
+
+    digest: str = ""
+    problem: str = ""
+
+
+@dataclass(frozen=True)
+class ImageLookup:
+    """The digest lookup for one service in a request."""
+
+    spec: ServiceSpec
+    image: str
+    """The image to resolve, or "" if it does not need a digest."""
+    current: Pin
+    """The pin that the service already has for this image."""
+    needs_query: bool
+    """Whether the registry must be queried."""
+    stack: str
+    """The stack that provides the registry credentials."""
+
+    def pin(self, results: Mapping[tuple[str, str], Pin]) -> Pin:
+        """Return the pin to store, given the registry results keyed by image and stack."""
+        if not self.needs_query:
+            return self.current
+        result = results[self.image, self.stack]
+        return Pin(result.digest or self.current.digest, result.problem)
+
+
+def has_specs(kind: type[Struct]) -> bool:
+    """Return whether requests of this type contain service specs."""
+    return kind in (CreateServiceRequest, UpdateServiceRequest, DeployStackRequest)
+
+
+def specs_of(request: Struct) -> tuple[ServiceSpec, ...]:
+    """Return the service specs in a request."""
+    match request:
+        case CreateServiceRequest() | UpdateServiceRequest():
+            return (request.spec,)
+        case DeployStackRequest():
+            return request.spec.services
+        case _:
+            return ()
+
+
+def image_of(spec: ServiceSpec) -> str:
+    """Return the image to resolve in a registry, or "" if there is none.
+
+    There is none if the reference already has a digest, the image is in the built-in registry,
+    pulling is disabled, or the service does not run a container.
+    """
+    run = spec.task.run
+    is_local = run.container.pull_policy is PullPolicy.NEVER
+    is_known = is_local or "@" in run.image or parse_builtin_image(run.image) is not None
+    if spec.task.engine != DOCKER or is_known or not registry_of(run.image):
+        return ""
+    return run.image
+
+
+def image_lookups(view: View, request: Any) -> tuple[ImageLookup, ...]:
+    """Return a digest lookup for each service in a request."""
+    lookups = []
+    for spec in specs_of(request):
+        image, existing = image_of(spec), view.named(Service, spec.name)
+        is_same = existing is not None and image_of(existing.spec) == image != ""
+        current = Pin()
+        if existing is not None and is_same:
+            current = Pin(existing.spec.task.run.image_digest, existing.image_problem)
+        policy = request.resolve_image
+        should_resolve = policy is ResolveImage.ALWAYS or (
+            policy is ResolveImage.CHANGED and not is_same
+        )
+        stack = stack_name(view, existing) or labeled_stack(spec.labels)
+        if isinstance(request, DeployStackRequest):
+            stack = request.spec.name
+            source = request.promotion and promotion.source_name(
+                request.promotion, stack, spec.name
+            )
+            should_resolve &= not request.keep_images and not (
+                source and view.named(Service, source)
+            )
+        lookups.append(ImageLookup(spec, image, current, should_resolve and image != "", stack))
+    return tuple(lookups)
+
+
+def apply_pins(
+    view: Transaction, request: Q, pins: Mapping[str, Pin], user: User | None = None
+) -> Q:
+    """Return the request with the digests from `pins`, keyed by service name, in its specs.
+
+    Digests sent by the client are overwritten, because they may belong to a different image. Only a
+    rollback to a stored revision keeps its digests. A deploy may also ask for running images, which
+    are selected on behalf of `user`.
+
+    Raises:
+        CallError: An image is missing from the built-in registry, or cannot be kept or promoted.
+    """
+    if not pins and getattr(request, "promotion", None) is None:
+        return request
+    specs = tuple(_with_digest(spec, pins[spec.name].digest) for spec in specs_of(request))
+    if isinstance(request, DeployStackRequest):
+        deploy: DeployStackRequest = request
+        if not _restores_revision(view, deploy):
+            deploy = replace(deploy, spec=replace(deploy.spec, services=specs))
+        if deploy.promotion is not None:
+            deploy = promotion.promote(view, deploy, user)
+        elif deploy.keep_images:
+            deploy = replace(deploy, spec=running.keep_images(view, deploy.spec))
+        resolved = tuple(
+            with_digest(view, spec, f"spec.services[{index}]")
+            for index, spec in enumerate(deploy.spec.services)
+        )
+        return cast("Q", replace(deploy, spec=replace(deploy.spec, services=resolved)))
+    return replace(request, spec=with_digest(view, specs[0], "spec"))
+
+
+def _restores_revision(view: View, request: DeployStackRequest) -> bool:
+    stack = view.named(Stack, request.spec.name) if request.is_rollback else None
+    return stack is not None and any(row.spec == request.spec for row in revisions_of(view, stack))
+
+
+def with_image_notes(view: View, request: Struct, response: A) -> A:
+    """Add warnings to the response of a deploy that kept or promoted images."""
+    if not isinstance(request, DeployStackRequest) or not isinstance(response, DeployStackResponse):
+        return response
+    notes: tuple[str, ...] = ()
+    if request.promotion is not None:
+        notes = promotion.list_notes(view, request.promotion, response.stack.spec)
+    elif request.keep_images:
+        notes = tuple(
+            f"{spec.name} has no recorded digest, so {spec.task.run.image} was kept only by name"
+            for spec in running.find_unpinned(running.main_services(response.stack.spec))
+        )
+    return replace(response, image_notes=notes)
+
+
+def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin]) -> A:
+    """Store digest resolution errors on the services, and add them to the response."""
+    if not pins:
+        return response
+    for name, pin in pins.items():
+        service = tx.named(Service, name)
+        if service is not None and service.image_problem != pin.problem:
+            tx.update(replace(service, image_problem=pin.problem))
+    if isinstance(response, DeployStackResponse):
+        problems = {name: pin.problem for name, pin in pins.items() if pin.problem}
+        return replace(response, image_problems=pairs(problems))
+    if isinstance(response, Service):
+        return replace(response, image_problem=pins[response.name].problem)
+    return response
+
+
+def _with_digest(spec: ServiceSpec, digest: str) -> ServiceSpec:
+    run = replace(spec.task.run, image_digest=digest)
+    return replace(spec, task=replace(spec.task, run=run))

@@ -1,0 +1,1 @@
+"""Changes to nodes and to the settings of the cluster."""

@@ -1,0 +1,103 @@
+"""Checks that a canary or blue-green release is safe to start or to replace."""
+
+from __future__ import annotations
+
+from skep.domain.base import lookup
+from skep.domain.checks.canary import check_can_run_alongside
+from skep.domain.ingress import is_router
+from skep.domain.rows.canary import CanaryStatus
+from skep.domain.rows.nodes import TRAFFIC_SPLIT_ATTRIBUTE, Node, NodeState
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.routing import routing_of
+from skep.domain.storage import may_retain_anonymous_volumes, named_targets
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.volumes.anonymous import volumes_of_service
+
+
+def check_release(view: View, old: Service, new: Service, field: str) -> None:
+    """Check that the release that a spec change starts or modifies, if any, is safe.
+
+    Raises:
+        Rejected: The two revisions cannot run at the same time.
+        CallError: The service or the cluster is not ready for a release.
+    """
+    status = new.canary
+    if status is None or not status.phase.keeps_stable:
+        return
+    if old.canary is not None and new.revision == old.revision:
+        return
+    stable = spec_of(view, old.id, status.stable_revision) or old.spec
+    # A stopped or sleeping service has no task that lists its image's volumes.
+    volumes = volumes_of_service(view, old, view.all(Volume))
+    targets = {volume.anonymous.target for volume in volumes if volume.anonymous is not None}
+    has_image_volume = any(
+        may_retain_anonymous_volumes(spec) and targets - named_targets(spec)
+        for spec in (stable, new.spec)
+    )
+    check_can_run_alongside(new.spec, stable, field, has_image_volume=has_image_volume)
+    if old.canary is None or not old.canary.phase.keeps_stable:
+        _check_stable_tasks(view, old, status, field)
+    if routing_of(new.spec).ports:
+        _check_router_nodes(view, field)
+
+
+def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
+    """Raise CallError if a change to one service drops a release that its stack is waiting for.
+
+    The stack's deploy would otherwise update the dependent services, and report success.
+    """
+    if old.canary is None or not old.canary.phase.keeps_stable:
+        return
+    if new.canary is not None or new.task_revision == old.task_revision:
+        return
+    stack = view.get(Stack, old.stack_id or "")
+    if stack is None or stack.update is None or stack.update.state is not UpdateState.UPDATING:
+        return
+    if any(change.name == old.name for change in stack.update.services):
+        raise failed_precondition(
+            f"the deploy of stack {stack.name!r} is waiting for the release of service "
+            f"{old.name!r}, which this change would discard; first run 'skep service abort "
+            f"{old.name}', or deploy the stack again"
+        )
+
+
+def _check_router_nodes(view: View, field: str) -> None:
+    """Raise CallError if a router would ignore the share, and serve the test host from any task."""
+    routers = (service for service in view.all(Service) if is_router(service.spec))
+    tasks = (task for row in routers for task in view.tasks_of_service(row.id) if task.is_wanted)
+    for node in (view.get(Node, task.node_id or "") for task in tasks):
+        if node is None or node.state is NodeState.DOWN:
+            continue
+        if lookup(node.description.attributes, TRAFFIC_SPLIT_ATTRIBUTE) is None:
+            raise failed_precondition(
+                f"the ingress router on node {node.name!r} cannot divide requests between "
+                "revisions, because the node runs an earlier version of Skep; upgrade it, or use "
+                "the 'rolling' strategy",
+                f"{field}.canary.strategy",
+            )
+
+
+def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, field: str) -> None:
+    """Raise CallError if an unfinished update has tasks that are not of the stable revision.
+
+    The release would keep them as its baseline, or take away their traffic if it is their revision.
+    """
+    update, name = service.update, service.name
+    if update is None or not (update.state.is_active or update.state.is_paused):
+        return
+    expected = (status.stable_revision, *update.retired_revisions)
+    if all(t.revision in expected for t in view.tasks_of_service(service.id) if t.is_wanted):
+        return
+    remedy = "wait" if update.state.is_active else "rollback"
+    if update.state is UpdateState.ROLLBACK_PAUSED:
+        remedy = "update"
+    raise failed_precondition(
+        f"service {name!r} has no stable revision for a canary or blue-green release, because its "
+        f"{'rollback' if update.state.is_rollback else 'last update'} has not finished; first run "
+        f"'skep service {remedy} {name}', or use the 'rolling' strategy",
+        f"{field}.canary.strategy",
+    )

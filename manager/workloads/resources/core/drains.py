@@ -1,0 +1,61 @@
+"""Predicts which slots a drain leaves without a node."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+
+from skep.domain.base import replace
+from skep.domain.rows.nodes import Availability, Node
+from skep.domain.rows.objects import Service, Task, Volume
+from skep.explain.storage import drain_notes, sleeper_drain_note
+from skep.explain.text import join_names
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.place import count_loads, place
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, is_pinned
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+
+
+def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str] = ()) -> list[str]:
+    """Describe the slots that data, constraints or capacity keep from leaving these nodes.
+
+    `moved` names the volumes that are moved beforehand.
+    """
+    specs, volumes = [service.spec for service in view.all(Service)], tuple(view.all(Volume))
+    fixed = [volume for volume in volumes if volume.name not in moved]
+    notes = (note for node in nodes for note in drain_notes(node, specs, view.all(Task), fixed))
+    warnings = [note.removeprefix("warning: ") for note in notes]
+    warnings += list_sleeper_warnings(view, nodes, moved)
+    reader = RequirementsReader(view)
+    evicted = {
+        task.name: replace(task, node_id=None)
+        for node in nodes
+        for task in view.tasks_of_node(node.id)
+        if task.is_wanted
+        and not (task.is_terminal or task.run or task.origin)
+        and not (task.pinned_node_id or task.trial_node_id or is_pinned(view, reader.read(task)))
+    }
+    drained = {node.id: replace(node, availability=Availability.DRAIN) for node in nodes}
+    loads = loads_by_node({node.id: node for node in view.all(Node)} | drained)
+    count_loads(loads, view.all(Task) if evicted else (), reader.without_storage, 0)
+    slots: dict[tuple[str, str], list[str]] = {}
+    for result in place([*evicted.values()], loads, reader.read, VolumeLocations(volumes, loads)):
+        if result.explanation:
+            key = result.task.service_name, result.explanation
+            slots.setdefault(key, []).append(result.task.name)
+    return warnings + [
+        f"{join_names(names)} cannot run elsewhere: {reason}"
+        for (_, reason), names in sorted(slots.items())
+    ]
+
+
+def list_sleeper_warnings(
+    view: View, nodes: Sequence[Node], moved: Container[str] = ()
+) -> list[str]:
+    """Describe the sleeping services that data or constraints would keep from waking."""
+    node_ids = {node.id for node in nodes}
+    active = [n for n in view.all(Node) if n.availability is Availability.ACTIVE and n.runs_tasks]
+    others = [node for node in active if node.id not in node_ids and node.is_responsive]
+    fixed = [volume for volume in view.all(Volume) if volume.name not in moved]
+    specs = (service.spec for service in view.all(Service) if service.is_sleeping)
+    return sorted(filter(None, (sleeper_drain_note(s, nodes, others, fixed) for s in specs)))

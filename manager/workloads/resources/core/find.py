@@ -1,0 +1,81 @@
+"""Looks up objects by ID, name or unique ID prefix.
+
+A stack's services and their tasks can also be found without the stack prefix, if the match is
+unique.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeVar, cast
+
+from skep.domain.rows.objects import Object, Service, Task
+from skep.domain.spec.stacklabel import labeled_stack
+from skep.errors import CallError, Code
+from skep.manager.database.store.core.tables import KINDS, NAMED, View
+
+R = TypeVar("R", bound=Object)
+
+# Limits on the number of matches and the length of a name in error messages.
+SHOWN_LIMIT = 5
+SHOWN_CHARACTERS = 80
+
+
+def find(view: View, kind: type[R], ref: str) -> R:
+    """Return the object that `ref` refers to.
+
+    Raises:
+        CallError: NOT_FOUND if nothing matches; INVALID_ARGUMENT if `ref` is empty or ambiguous.
+    """
+    kind_name = KINDS[kind]
+    if not ref:
+        raise CallError(
+            Code.INVALID_ARGUMENT, f"ref: the {kind_name} name or ID is required", {"field": "ref"}
+        )
+    exact = view.get(kind, ref)
+    if exact is not None:
+        return exact
+    if kind in NAMED:
+        named = view.named(kind, ref)
+        if named is not None:
+            return named
+    matches = [row for row in view.all(kind) if row.id.startswith(ref)]
+    if kind is Service:
+        matches = [row for row in view.all(kind) if _matches_short_name(row, ref)] or matches
+    if kind is Task and not matches:
+        matches = cast("list[R]", _tasks_named(view, ref))
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        names = sorted(str(getattr(row, "name", row.id)) for row in matches)
+        shown = ", ".join(names[:SHOWN_LIMIT]) + (", ..." if len(names) > SHOWN_LIMIT else "")
+        raise CallError(
+            Code.INVALID_ARGUMENT,
+            f"{kind_name} {ref!r} is ambiguous: it matches {shown}; use the full name or a longer "
+            "ID prefix",
+            {"field": "ref"},
+        )
+    raise CallError(Code.NOT_FOUND, f"{kind_name} {ref[:SHOWN_CHARACTERS]!r} not found")
+
+
+def _matches_short_name(row: Object, ref: str) -> bool:
+    if not isinstance(row, Service) or not row.name.endswith(f"_{ref}"):
+        return False
+    return bool(row.stack_id or labeled_stack(row.spec.labels))
+
+
+def _tasks_named(view: View, ref: str) -> list[Task]:
+    """Return the current tasks with this name, trying the stack prefix if there are none.
+
+    Services are matched first, because scanning the names of all tasks would block the manager.
+    """
+    name, _, slot = ref.rpartition(".")
+    services = list(view.all(Service)) if name else []
+
+    def tasks_of(matches: Iterable[Service]) -> list[Task]:
+        tasks = (task for service in matches for task in view.tasks_of_service(service.id))
+        return [t for t in tasks if t.slot_name == slot and t.is_wanted and not t.destination_id]
+
+    return tasks_of(candidate for candidate in services if candidate.name == name) or tasks_of(
+        candidate for candidate in services if candidate.name.endswith(f"_{name}")
+    )

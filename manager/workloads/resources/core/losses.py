@@ -1,0 +1,223 @@
+"""Tracks volume data that was lost with a node or cluster, until an operator resolves the loss.
+
+A task never silently starts with an empty volume in place of lost data. Its slot is recorded in
+`Volume.lost`, and is not scheduled until an operator restores the files or accepts a node's current
+contents.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from skep.domain.base import ClusterId, NodeId, VolumeId, replace
+from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.states import TaskState, order
+from skep.domain.spec.storage import SHARED
+from skep.domain.storage import StorageKind, storage_of, writable_storage_of
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.restore import build_restored_database
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.storage import record_storage
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.volumes.restores import without_node
+from skep.manager.workloads.resources.core.checks import NAMES_LIMIT
+
+_LOST_ENTIRELY = (LostVolume(service_name="", slot=0, node_name=""),)
+
+
+def find_volume_blocker(view: View, node: Node) -> str:
+    """Explain which volume data would be lost by removing a node, or return "" if none."""
+    users: dict[str, set[str]] = {}
+    for volume, place in only_copies_on(view, node):
+        users.setdefault(volume.name, set()).add(place.service_name)
+    if not users:
+        return ""
+    names = ", ".join(sorted(users)[:NAMES_LIMIT])
+    # A renamed service keeps its entry for a rollback, but its successor has the files.
+    owners = (
+        {name for name in service_names if view.named(Service, name)} or service_names
+        for service_names in users.values()
+    )
+    services = ", ".join(sorted(set[str]().union(*owners))[:NAMES_LIMIT])
+    start = "restart the node and " if node.state is NodeState.DOWN else ""
+    first = min(users)
+    command = f"skep volume backup {first} {first}.tar --node {node.name}"
+    return (
+        f"node {node.name!r} has the only copy of volumes {names} (used by {services}); "
+        f"{start}back up the data first "
+        f"({f'copy {first} from the node' if first.startswith('/') else command}), or use --force "
+        "to discard it: the tasks then wait until you restore a backup or accept an empty volume"
+    )
+
+
+def lose_volumes(tx: Transaction, node: Node) -> None:
+    """Record the slots that lose their data when a node is removed."""
+    lost: dict[str, list[LostVolume]] = {}
+    for volume, place in only_copies_on(tx, node):
+        lost.setdefault(volume.id, []).append(_as_lost(place, node.name))
+    for volume in tx.all(Volume):
+        places = []
+        for place in volume.locations:
+            if place.node_id != node.id:
+                places.append(place)
+            elif (other_node := _other_network_node(tx, volume, place)) is not None:
+                places.append(replace(place, node_id=other_node))
+        changed = replace(
+            volume,
+            locations=tuple(places),
+            former_locations=tuple(
+                former for former in volume.former_locations if former.node_id != node.id
+            ),
+            old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != node.id),
+            lost=(*volume.lost, *lost.get(volume.id, ())),
+            partly_restored_on=without_node(volume, node.id),
+        )
+        if changed != volume:
+            tx.update(changed)
+
+
+def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Database:
+    """Return the database of a new cluster that is restored from a backup.
+
+    The new cluster has none of the old nodes, so all data that slots were pinned to counts as lost.
+    So do shared volumes: the new cluster's storage may be empty, and machines of the old cluster
+    may still be writing to external storage. `now_ns` is the wall time.
+    """
+    tx = Transaction(old.tables, old.wall_ns)
+    ids = (f"restored-{old.version}-{number}" for number in itertools.count())
+    for service in tx.all(Service):
+        # Backups from earlier releases do not list bind mounts.
+        record_storage(tx, service.id, ids.__next__)
+        _lose_external_volumes(tx, service, ids)
+    names = {node.id: node.name for node in tx.all(Node)}
+    new = build_restored_database(old, cluster_id, block, now_ns)
+    for volume in tx.all(Volume):
+        missed = (place for place in volume.locations if _needs_data(tx, volume, place))
+        lost = (*volume.lost, *(_as_lost(at, names.get(at.node_id, at.node_id)) for at in missed))
+        lost = _LOST_ENTIRELY if volume.driver == SHARED else lost
+        restored = replace(
+            volume, locations=(), former_locations=(), lost=lost, version=new.version
+        )
+        # An operator must restore or accept the files anyway, and the old nodes cannot finish a
+        # restore.
+        new.tables.put(replace(restored, partly_restored_on=(), lock=None, old_copies=()))
+    return new
+
+
+def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
+    """Unblock slots that have lost a volume, and return the updated row.
+
+    If `node` is given, the slots from one lost node are assigned to the files on `node`. The lost
+    node with the same name is preferred; otherwise the first one is used. Slots that had separate
+    copies are never assigned the same files. Without a node, all slots can be scheduled anywhere.
+    """
+    if node is None or volume.lost == _LOST_ENTIRELY:
+        volume = replace(volume, lost=())
+    else:
+        names = [place.node_name for place in volume.lost]
+        name = node.name if node.name in names else next(iter(names), "")
+        restored = (
+            VolumeLocation(service_name=place.service_name, slot=place.slot, node_id=node.id)
+            for place in volume.lost
+            if place.node_name == name
+        )
+        remaining = tuple(place for place in volume.lost if place.node_name != name)
+        volume = replace(volume, locations=(*volume.locations, *restored), lost=remaining)
+        copies = tuple(copy for copy in volume.old_copies if copy.node_id != node.id)
+        volume = replace(volume, old_copies=copies)
+    tx.update(volume)
+    return volume
+
+
+def is_lost_entirely(volume: Volume) -> bool:
+    """Return whether a shared volume is marked as lost after a cluster restore."""
+    return volume.lost == _LOST_ENTIRELY
+
+
+def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]) -> None:
+    """Mark an exclusive service's NFS and plugin volumes as lost, so that its tasks do not start.
+
+    The new cluster cannot tell whether the old cluster's task has stopped.
+    """
+    for storage in writable_storage_of(service.spec) if service.spec.task.is_exclusive else ():
+        if storage.kind is not StorageKind.SHARED or "{{" in storage.name:
+            continue
+        if (row := tx.named(Volume, storage.name)) is not None:
+            tx.update(replace(row, lost=_LOST_ENTIRELY))
+            continue
+        row = Volume(
+            id=VolumeId(next(ids)),
+            name=storage.name,
+            stack=stack_name(tx, service),
+            driver=storage.mount.driver,
+            driver_options=storage.mount.driver_options,
+            lost=_LOST_ENTIRELY,
+        )
+        tx.create(row)
+
+
+def _as_lost(place: VolumeLocation, node_name: str) -> LostVolume:
+    return LostVolume(service_name=place.service_name, slot=place.slot, node_name=node_name)
+
+
+def only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocation]]:
+    """Yield the volume and location for each slot whose data exists only on this node."""
+    for volume in view.all(Volume):
+        for place in volume.locations:
+            if (
+                place.node_id == node.id
+                and _needs_data(view, volume, place)
+                and _was_used(view, volume, place)
+                and _other_network_node(view, volume, place) is None
+            ):
+                yield volume, place
+
+
+def _other_network_node(view: View, volume: Volume, place: VolumeLocation) -> NodeId | None:
+    """Return another node that can access a bind mount's files over a network file system."""
+    other_nodes = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
+    mounting = (n.id for n in other_nodes if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
+    return next(mounting, None)
+
+
+def _needs_data(view: View, volume: Volume, place: VolumeLocation) -> bool:
+    """Return whether a slot needs its data, now or after a later scale-up or deploy.
+
+    Global services have a volume on each node, and movable volumes may start empty. A host path
+    that backs a volume is handled together with that volume.
+    """
+    service = view.named(Service, place.service_name)
+    if service is None:
+        return True
+    is_exempt = any(
+        (storage.mount.is_movable or storage.is_behind_volume) and storage.may_be(volume.name)
+        for storage in storage_of(service.spec)
+    )
+    return service.spec.mode.is_counted and not is_exempt
+
+
+def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:
+    """Return whether any task of a slot may have started with the volume.
+
+    The task history can rule that out only if it reaches back to the volume's creation.
+    """
+    service = view.named(Service, place.service_name)
+    tasks = () if service is None else view.tasks_of_service(service.id)
+    slot_tasks = [task for task in tasks if task.slot == place.slot]
+    if not slot_tasks or min(task.created_at_ns for task in slot_tasks) > volume.created_at_ns:
+        return True
+    if volume.is_moved:
+        return True
+    # These rows may have been created later than the data.
+    if volume.is_bind or volume.anonymous is not None:
+        return True
+    return any(
+        order(task.status.state) >= order(TaskState.STARTING)
+        and task.status.state is not TaskState.REJECTED
+        for task in slot_tasks
+        if task.node_id == place.node_id
+    )

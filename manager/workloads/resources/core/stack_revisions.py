@@ -1,0 +1,115 @@
+"""Stores the revision history of stacks."""
+
+from __future__ import annotations
+
+import re
+
+from skep.domain.base import replace
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import PartialRollback
+from skep.errors import Rejected
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.revisions import is_confined, is_confined_in
+
+REVISION_HISTORY_LIMIT = 10
+# Maximum length of a message or a failure reason, in characters.
+TEXT_LIMIT = 500
+_COMMIT = re.compile(r"[0-9a-f]{7,64}")
+
+
+def add_revision(  # noqa: PLR0913 - the fields of the row
+    tx: Transaction,
+    stack: Stack,
+    note: str = "",
+    partial: PartialRollback | None = None,
+    *,
+    is_checked: bool = False,
+    is_automatic: bool = False,
+    restored: StackRevision | None = None,
+    request: DeployStackRequest | None = None,
+    has_author: bool = True,
+) -> None:
+    """Store a stack's current spec as a revision, and prune old revisions.
+
+    The latest `REVISION_HISTORY_LIMIT` revisions and the last complete revision are retained.
+
+    Args:
+        tx: The transaction. Its caller is recorded as the author.
+        stack: The stack with its new spec and revision number.
+        note: The origin of the spec.
+        partial: The services that an automatic rollback skipped.
+        is_checked: Whether all specs were authorized.
+        is_automatic: Whether this is an automatic rollback.
+        restored: For a rollback, the revision that it restores.
+        request: The deploy, which provides the message and the Git commit.
+        has_author: False if the spec was deployed earlier, by an unknown user.
+    """
+    source = restored or request
+    tx.create(
+        StackRevision(
+            id=stack_revision_id(stack.id, stack.revision),
+            stack_id=stack.id,
+            number=stack.revision,
+            spec=stack.spec,
+            note=note,
+            partial=partial,
+            is_checked=is_checked,
+            is_automatic=is_automatic,
+            confined_services=_find_confined(tx, stack),
+            author=author_of(tx) if has_author else "",
+            message="" if request is None else _one_line(request.message),
+            git_commit="" if source is None else source.git_commit,
+            is_dirty=source is not None and source.is_dirty,
+            restores=0 if restored is None else restored.number,
+        )
+    )
+    for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:
+        if row.number != stack.complete_revision:
+            tx.remove(StackRevision, row.id)
+
+
+def record_failure(tx: Transaction, stack: Stack, failure: str, *, is_fatal: bool = True) -> None:
+    """Record why a stack's current revision failed, or clear its failure if `failure` is empty.
+
+    A failure that is not fatal is shown in the history, but does not change the outcome.
+    """
+    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if row is not None and (failure or row.failure):
+        at_ns = tx.now_ns if failure and is_fatal else None
+        tx.update(replace(row, failure=_one_line(failure), abandoned_at_ns=at_ns))
+
+
+def check_git_commit(commit: str) -> None:
+    """Raise Rejected unless `commit` is empty or a SHA-1 or SHA-256 commit ID."""
+    if commit and not _COMMIT.fullmatch(commit):
+        raise Rejected("git_commit: must be 7 to 64 lowercase hex digits", field="git_commit")
+
+
+def _one_line(text: str) -> str:
+    """Truncate a text, and replace line breaks and control characters with spaces."""
+    head = "".join(char if char.isprintable() else " " for char in text[: TEXT_LIMIT + 1])
+    return " ".join((head if len(head) <= TEXT_LIMIT else f"{head[: TEXT_LIMIT - 3]}...").split())
+
+
+def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
+    """Return the names of a stack's deployer-authored services."""
+    earlier = revisions_of(tx, stack)
+    return tuple(
+        spec.name
+        for spec in stack.spec.services
+        if is_confined(tx, tx.named(Service, spec.name), spec)
+        or any(is_confined_in(row, spec) for row in earlier)
+    )
+
+
+def revisions_of(view: View, stack: Stack) -> list[StackRevision]:
+    """Return the stored revisions of a stack, newest first."""
+    # At most one revision is pruned at a time.
+    oldest = max(0, stack.revision - REVISION_HISTORY_LIMIT - 1)
+    numbers = dict.fromkeys((*range(stack.revision, oldest, -1), stack.complete_revision))
+    rows = (view.get(StackRevision, stack_revision_id(stack.id, number)) for number in numbers)
+    return [row for row in rows if row is not None]

@@ -1,0 +1,66 @@
+"""Caches service status, and recomputes it only for services that a change may affect.
+
+Status is requested constantly: by `skep service ls`, the web UI, and every client that waits for an
+update.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from skep.domain.messages.control import ServiceView
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Network, Object, Revision, Service, Task
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.status import service_view
+
+
+class StatusCache:
+    """A cache of the service views that clients request (see `database.reconciler.index`)."""
+
+    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network)
+
+    def __init__(self) -> None:
+        self._views: dict[str, ServiceView] = {}
+        self._faulty: list[Node] | None = None
+
+    def list_faulty_nodes(self, view: View) -> list[Node]:
+        """Return the nodes that have failed data paths, sorted by name."""
+        if self._faulty is None:
+            faulty = (node for node in view.all(Node) if node.path_faults)
+            self._faulty = sorted(faulty, key=lambda node: node.name)
+        return self._faulty
+
+    def status_of(self, view: View, service: Service) -> ServiceView:
+        """Return a service's status, from the cache if possible."""
+        # A global service also depends on every other service's resource usage on each node.
+        if not service.spec.mode.is_counted:
+            return service_view(view, service)
+        status = self._views.get(service.id)
+        if status is None:
+            status = self._views[service.id] = service_view(view, service)
+        return status
+
+    def change(self, view: View, old: Object | None, new: Object | None) -> None:
+        row: Any = new or old
+        kind = type(row)
+        if kind is Service:
+            self._views.pop(row.id, None)
+        elif kind is Task or kind is Revision:
+            self._views.pop(row.service_id, None)
+        elif kind is Node:
+            if any(isinstance(node, Node) and node.path_faults for node in (old, new)):
+                self._faulty = None
+            for task in view.tasks_of_node(row.id):
+                self._views.pop(task.service_id, None)
+        else:
+            self._views.clear()
+
+    def settle(self, view: View, at_once: int | None = None) -> bool:
+        return True
+
+    def check(self, view: View) -> None:
+        for service_id, cached in self._views.items():
+            service = view.get(Service, service_id)
+            assert service is not None
+            assert cached == service_view(view, service)

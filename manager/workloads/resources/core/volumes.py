@@ -1,0 +1,365 @@
+"""Creates and removes named volumes, and fills in their drivers in service specs.
+
+The data lives on nodes. When a volume's row is removed, each node gets an entry in
+`Node.removed_volumes` and deletes the data as soon as it can. The data of shared volumes is deleted
+by `skep.manager.cluster.nodeproxy.volumes`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.checks.service import check_labels
+from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
+from skep.domain.options.items import VOLUME_NAME
+from skep.domain.rows.nodes import Node, RemovedVolume
+from skep.domain.rows.objects import Object, OldCopy, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.states import TaskState, order
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
+from skep.domain.storage import retained_targets
+from skep.domain.volumes import is_node_local, volume_name_problem
+from skep.errors import invalid_field
+from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
+from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.volumes.anonymous import volumes_of_service
+from skep.manager.orchestration.volumes.restores import (
+    incomplete_reason,
+    locked_reason,
+    release,
+    unusable_reason,
+)
+from skep.manager.workloads.resources.core.checks import NAMES_LIMIT, find_removal_blocker
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.losses import resolve_loss
+from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
+
+NewId = Callable[[], str]
+
+REMOVED_LIMIT = 1000
+"""Maximum number of one deployer's removed volumes that may await deletion on a node. They no
+longer count toward any quota, and a task that never exits can block their deletion.
+"""
+
+
+def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) -> VolumeView:
+    """Create a volume, or return the existing volume if it is identical.
+
+    Raises:
+        Rejected: The name, labels or driver options are invalid.
+        CallError: A different volume with this name exists.
+    """
+    if not VOLUME_NAME.fullmatch(request.name):
+        raise invalid_field(
+            "name",
+            f"invalid volume name {request.name[:80]!r}: must contain only letters, digits, '_', "
+            "'.' and '-'",
+        )
+    check_labels(request.labels, "labels")
+    check_labels(request.driver_options, "driver_options")
+    driver = "" if request.driver == LOCAL else request.driver
+    if driver == SHARED and request.driver_options:
+        raise invalid_field("driver_options", "the 'shared' driver does not accept options")
+    row = tx.named(Volume, request.name)
+    if row is None:
+        row = Volume(
+            id=VolumeId(new_id()),
+            name=request.name,
+            driver=driver,
+            driver_options=request.driver_options,
+            labels=request.labels,
+        )
+        tx.create(row)
+    elif (row.driver, row.driver_options) != (driver, request.driver_options):
+        raise already_exists(
+            f"name: a volume named {request.name!r} already exists with {_describe_driver(row)}; "
+            "choose another name",
+            "name",
+        )
+    return next(iter(volume_views(tx, [row])))
+
+
+def with_drivers(tx: Transaction, spec: ServiceSpec, field: str, stack: str = "") -> ServiceSpec:
+    """Fill in the drivers of existing volumes that a spec references only by name.
+
+    A row is created for each shared volume on first use.
+
+    Raises:
+        CallError: A volume exists with an incompatible driver, or the service's new engine cannot
+            access its data.
+    """
+    run = spec.task.run
+    mounts = []
+    for index, mount in enumerate(run.mounts):
+        if mount.kind is MountKind.VOLUME and mount.source and "{{" not in mount.source:
+            path = f"{field}.task.run.mounts[{index}]"
+            mount = _with_driver(tx, mount, path, stack)
+            _check_engine(tx, spec, mount, path)
+        mounts.append(mount)
+    if tuple(mounts) == run.mounts:
+        return spec
+    return replace(spec, task=replace(spec.task, run=replace(run, mounts=tuple(mounts))))
+
+
+def _with_driver(tx: Transaction, mount: Mount, field: str, stack: str) -> Mount:
+    row = tx.named(Volume, mount.source)
+    if row is None:
+        if mount.driver == SHARED:
+            # Its data is located by name, so the name doubles as the ID.
+            id_ = VolumeId(mount.source)
+            labels = mount.labels
+            tx.create(Volume(id=id_, name=id_, stack=stack, driver=SHARED, labels=labels))
+        return mount
+    if not mount.driver and not mount.driver_options:
+        return replace(mount, driver=row.driver, driver_options=row.driver_options)
+    if SHARED in (mount.driver, row.driver) and mount.driver != row.driver:
+        raise failed_precondition(
+            f"{field}.source: volume {row.name!r} already exists with {_describe_driver(row)}, "
+            "and its data cannot be moved to a different driver; choose another name",
+            f"{field}.source",
+        )
+    return mount
+
+
+def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> None:
+    """Reject an engine change that would give a service an empty volume.
+
+    Each engine stores its local volumes separately.
+    """
+    row, current = view.named(Volume, mount.source), view.named(Service, spec.name)
+    if row is None or not is_node_local(mount) or mount.is_movable or mount.driver_options:
+        return
+    if current is not None and current.spec.task.engine == spec.task.engine:
+        return
+    places = (*row.locations, *row.former_locations)
+    engines = {place.engine for place in places if place.service_name == spec.name} - {""}
+    if engines and spec.task.engine not in engines:
+        raise failed_precondition(
+            f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
+            f"cannot be mounted by engine {spec.task.engine!r}; use another volume and move the "
+            "data with 'skep volume backup' and 'skep volume restore'",
+            f"{field}.source",
+        )
+
+
+def _describe_driver(row: Volume) -> str:
+    options = ", ".join(f"{name}={value}" for name, value in row.driver_options)
+    return f"the driver '{row.driver or LOCAL}'{f' and {options}' if options else ''}"
+
+
+def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
+    """Remove an unused volume and schedule the deletion of its data on all nodes.
+
+    For a bind mount, only the record of its location is removed. A row with an invalid name has no
+    data or users.
+    """
+    row = find(tx, Volume, request.ref)
+    if not row.is_bind and volume_name_problem(row.name):
+        tx.remove(Volume, row.id)
+        return RemoveResponse(id=row.id, name=row.name)
+    if reason := find_volume_user(tx, row) or _describe_retention(tx, row) or locked_reason(row):
+        raise failed_precondition(reason)
+    tx.remove(Volume, row.id)
+    if row.is_bind:
+        return RemoveResponse(id=row.id, name=row.name)
+    nodes = _delete_data(tx, row, (*row.locations, *row.former_locations, *row.old_copies))
+    return RemoveResponse(id=row.id, name=row.name, nodes=nodes)
+
+
+def delete_old_copy(tx: Transaction, volume: Volume, copy: OldCopy) -> None:
+    """Schedule the deletion of the files that a move has left on a node."""
+    tx.update(replace(volume, old_copies=tuple(old for old in volume.old_copies if old != copy)))
+    # Only admins move volumes, so this does not count against the owner's limit.
+    _delete_data(tx, replace(volume, owner=""), (copy,))
+
+
+def _delete_data(
+    tx: Transaction, row: Volume, places: Iterable[VolumeLocation | OldCopy]
+) -> tuple[NodeId, ...]:
+    """Schedule the deletion of a volume's data in some places, and return their nodes."""
+    removed: dict[NodeId, dict[str, RemovedVolume]] = {}
+    for place in places:
+        entry = RemovedVolume(
+            id=row.id,
+            name=row.name,
+            engine=place.engine,
+            owner=row.owner,
+            is_confined=is_limited(tx.caller),
+        )
+        for node in nodes_sharing_engine(tx, place.node_id, place.engine):
+            removed.setdefault(node.id, {})[place.engine] = entry
+    for node_id, entries in removed.items():
+        if (current := tx.get(Node, node_id)) is not None:
+            _check_removed(current, row.owner)
+            pending = (*current.removed_volumes, *entries.values())
+            tx.update(replace(current, removed_volumes=pending))
+    return tuple(removed)
+
+
+def find_volume_user(view: View, volume: Volume) -> str:
+    """Explain which services prevent the removal of a volume, or return "" if none do.
+
+    The volume of a member that was removed by scaling down is unused once its task has exited.
+    """
+    matcher, subject = VolumeMatcher(volume.name), f"volume {volume.name!r}"
+
+    def is_needed(spec: ServiceSpec) -> bool:
+        slot = matcher.find_only_slot(spec) if spec.has_members and spec.replicas else None
+        return matcher.is_used_by(spec) and (slot is None or slot <= spec.replicas)
+
+    if not find_removal_blocker(view, subject, matcher.is_used_by):
+        return ""
+    return find_removal_blocker(view, subject, is_needed) or describe_usage(view, volume)
+
+
+def _check_removed(node: Node, owner: str) -> None:
+    if owner and sum(entry.owner == owner for entry in node.removed_volumes) >= REMOVED_LIMIT:
+        raise failed_precondition(
+            f"node {node.name!r} still has to delete {REMOVED_LIMIT} removed volumes of {owner}; "
+            "try again once the node is up and the tasks that used them have exited"
+        )
+
+
+def volume_views(view: View, rows: Iterable[Volume]) -> tuple[VolumeView, ...]:
+    """Return volumes with the services that use them."""
+    return tuple(iterate_volume_views(view, rows))
+
+
+def iterate_volume_views(view: View, rows: Iterable[Volume]) -> Iterator[VolumeView]:
+    """Yield volume views one at a time, so that the caller can pause between them."""
+    users = VolumeUsers(view)
+    for row in rows:
+        names = users.find(row.name) | {service.name for service in _owners(view, row)}
+        yield VolumeView(volume=row, services=tuple(sorted(names)))
+
+
+def only_changes_removed_volumes(before: Object | None, after: Object | None) -> bool:
+    """Return whether a change affects nothing but a node's `removed_volumes`."""
+    if not isinstance(before, Node) or not isinstance(after, Node):
+        return False
+    written = replace(before, version=after.version, updated_at_ns=after.updated_at_ns)
+    return replace(written, removed_volumes=after.removed_volumes) == after
+
+
+def uses(spec: ServiceSpec, volume: str) -> bool:
+    """Return whether a service's tasks may mount a volume or write to a host path.
+
+    Both literal names and templates are matched. To check many specs, reuse one `VolumeMatcher`.
+    """
+    return VolumeMatcher(volume).is_used_by(spec)
+
+
+def describe_usage(view: View, volume: Volume) -> str:
+    """Describe the tasks that have a volume mounted or are preparing to, or return "".
+
+    Unassigned tasks are ignored.
+    """
+    placed = (task for task in view.all(Task) if task.node_id is not None and not task.is_terminal)
+    matcher = VolumeMatcher(volume.name)
+    users = [task for task in placed if _mounts(view, task, volume, matcher)]
+    return _describe_users(volume, users)
+
+
+def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> bool:
+    # Only a prepared task reports whether its image still declares the volume.
+    is_prepared = order(task.status.state) >= order(TaskState.READY)
+    anonymous = task.status.volumes if is_prepared else task.volumes
+    if any(name == volume.name for _, name in anonymous):
+        return True
+    spec = spec_of(view, task.service_id, task.revision)
+    if spec is None or not matcher.is_used_by(spec):
+        return False
+    slot = matcher.find_only_slot(spec)
+    return slot is None or str(slot) == task.slot_name
+
+
+def _describe_retention(view: View, volume: Volume) -> str:
+    """Describe the tasks or the sleeping service that need an anonymous volume, or return ""."""
+    owners = _owners(view, volume)
+    for service in owners:
+        if service.is_sleeping and retained_targets(service.spec, [volume]):
+            return (
+                f"volume {volume.name!r} is in use by service {service.name!r}, which is "
+                "sleeping; stop or remove the service first"
+            )
+    matcher = VolumeMatcher(volume.name)
+    users = [
+        task
+        for service in owners
+        for task in view.tasks_of_service(service.id)
+        if task.is_wanted and (task.node_id is None or _mounts(view, task, volume, matcher))
+    ]
+    return _describe_users(volume, users)
+
+
+def _owners(view: View, volume: Volume) -> list[Service]:
+    """Return the services that a retained anonymous volume belongs to."""
+    names = () if volume.anonymous is None else volume.anonymous.services
+    services = filter(None, (view.named(Service, name) for name in names))
+    return [service for service in services if volumes_of_service(view, service, [volume])]
+
+
+def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
+    names = sorted(task.name for task in tasks)
+    if not names:
+        return ""
+    shown = ", ".join(names[:NAMES_LIMIT]) + (", ..." if len(names) > NAMES_LIMIT else "")
+    return f"volume {volume.name!r} is in use by {shown}; scale their services to 0 first"
+
+
+def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
+    """Unblock slots that have lost a volume, or accept the result of an interrupted restore.
+
+    Raises:
+        CallError: The volume is neither lost nor partially restored, or is not usable yet.
+    """
+    row = find(tx, Volume, request.ref)
+    node = find(tx, Node, request.node) if request.node else None
+    if reason := locked_reason(row):
+        raise failed_precondition(reason)
+    if request.accepts_partial and row.partly_restored_on:
+        return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
+    if reason := unusable_reason(row):
+        raise failed_precondition(reason)
+    if not row.lost:
+        raise failed_precondition(
+            f"volume {row.name!r} was not lost with a node; to start over with an empty volume, "
+            "delete its files from within a task"
+        )
+    if node is not None and (copy := row.old_copy_on(node.id)) and copy.is_partial:
+        raise failed_precondition(
+            f"node {node.name} has only an incomplete copy from a failed move; to salvage its "
+            f"files: skep volume backup {row.name} FILE --node {node.name}"
+        )
+    waiting = {lost.service_name for lost in row.lost}
+    for at in () if row.is_bind else row.locations:
+        if node and at.node_id == node.id and at.service_name in waiting and not at.is_read_only:
+            raise failed_precondition(
+                f"the files of {row.name} on node {node.name} belong to another replica, "
+                f"{at.service_name}.{at.slot}; select another node"
+            )
+    return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))
+
+
+def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
+    """Treat an interrupted restore as successful, and return the updated row."""
+    node_id = volume.partly_restored_on[0] if node is None else node.id
+    if not incomplete_reason(volume, node_id):
+        raise failed_precondition(unusable_reason(volume))
+    volume = release(tx, volume, node_id)
+    if node is None and volume.partly_restored_on:
+        raise failed_precondition(
+            f"volume {volume.name!r} is partially restored on several nodes; choose one with "
+            "--node",
+            "node",
+        )
+    # A restore on a node that has its own copy does not apply to the lost slots.
+    if volume.lost and all(place.node_id != node_id for place in volume.locations):
+        return resolve_loss(tx, volume, tx.get(Node, node_id))
+    return volume

@@ -1,0 +1,361 @@
+"""Orders the changes to a stack's services according to `StackSpec.dependencies`.
+
+Dependencies are checked once per service revision, before its first task is created. Tasks that are
+replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
+is met, the service keeps running unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.control import ServiceView
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.problems import Phase, ProblemCode
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.order import Condition, Dependency, optional_dependencies
+from skep.domain.spec.service import ServiceSpec
+from skep.explain.state import problems
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.orchestration.services.revisions import needs_new_tasks
+from skep.manager.workloads.resources.core.readiness import unready_tasks
+from skep.manager.workloads.resources.core.status import service_view
+
+_NEEDS = {
+    Condition.STARTED: "to start",
+    Condition.HEALTHY: "to be healthy",
+    Condition.COMPLETED: "to complete",
+}
+# A new service may crash until an undeclared dependency becomes available.
+LOOP_LIMIT_NS = 60 * SECOND_NS
+# Most processes that cannot start at all exit sooner than this.
+MIN_READY_NS = SECOND_NS
+_FAILED = (Phase.PAUSED, Phase.ROLLING_BACK, Phase.ROLLED_BACK, Phase.ROLLBACK_PAUSED)
+
+
+class DependencyChecker:
+    """Evaluates the progress and dependencies of a stack's services at one point in an update."""
+
+    def __init__(self, view: View, stack: Stack, update: StackUpdate, now_ns: int) -> None:
+        self._view = view
+        self._now_ns = now_ns
+        self._update = update
+        self._optional = optional_dependencies(stack.spec.dependencies)
+        self._dependencies: dict[str, list[Dependency]] = {}
+        self._dependents: dict[str, list[Dependency]] = {}
+        for dependency in stack.spec.dependencies:
+            self._dependencies.setdefault(dependency.service, []).append(dependency)
+            self._dependents.setdefault(dependency.on, []).append(dependency)
+        self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
+        self._changes = {change.name: change for change in update.services}
+        self._statuses: dict[str, ServiceView | None] = {}
+        # Cached, because each check reads all tasks of a service that may have hundreds of
+        # dependents.
+        self._unmet: dict[tuple[str, Condition, bool], str] = {}
+        self._stable_at_ns: dict[str, int] = {}
+
+    def service(self, name: str) -> ServiceView | None:
+        """Return the status of one of the stack's services, or None if it does not exist."""
+        if name not in self._statuses:
+            row = self._view.named(Service, name)
+            self._statuses[name] = None if row is None else service_view(self._view, row)
+        return self._statuses[name]
+
+    def invalidate(self, name: str) -> None:
+        """Discard the cached state of a service that has changed."""
+        self._statuses.pop(name, None)
+        self._unmet.clear()
+        self._stable_at_ns.pop(name, None)
+
+    # ------------------------------------------------------------------------ service changes
+
+    def wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
+        """Return why a service must wait, or "" if its change can start.
+
+        `old` is the service's spec before the change.
+        """
+        is_same = old is not None and not needs_new_tasks(old, self.specs[change.name])
+        if is_same and not change.is_restarted:
+            # The change only scales or relabels a revision, and its dependencies were already met.
+            return ""
+        for dependency in self._dependencies_of(change.name):
+            if reason := self._unmet_reason(dependency):
+                return reason
+        return ""
+
+    def is_done(self, change: ServiceChange) -> bool:
+        """Return whether a service's change is finished, or no longer blocks other services."""
+        status = self.service(change.name)
+        if status is None or change.is_waiting:
+            return not change.is_waiting
+        if self._is_dropped(change):
+            return True
+        if self._is_healthy(status):
+            return self._stable_at(change, status) <= self._now_ns
+        may_fail = change.is_retained or self.is_optional(change.name)
+        return may_fail and bool(self._failure_reason(change, status))
+
+    def find_awaiting_promotion(self, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
+        """Return the services that await promotion, or () while other changes are in progress."""
+        names = []
+        for change in (item for item in changes if not item.is_waiting):
+            status = self.service(change.name)
+            if status is not None and status.service.is_awaiting_promotion:
+                names.append(change.name)
+            elif not self.is_done(change):
+                return ()
+        return tuple(names)
+
+    def retained_failure(self, change: ServiceChange) -> str:
+        """Return the failure reason of a service that was excluded from a rollback, or ""."""
+        view = self.service(change.name)
+        return self._failure_reason(change, view) if change.is_retained and view else ""
+
+    def _stable_at(self, change: ServiceChange, status: ServiceView) -> int:
+        """Return the time at which a new service has been up long enough to count as healthy.
+
+        Return 0 for jobs and existing services.
+        """
+        if change.before is not None or status.service.spec.mode.is_job:
+            return 0
+        name = status.service.name
+        if name not in self._stable_at_ns:
+            tasks = self._view.tasks_of_service(status.service.id)
+            since_ns = [task.healthy_at_ns or 0 for task in tasks if not task.is_terminal]
+            self._stable_at_ns[name] = max(since_ns) + MIN_READY_NS if since_ns else 0
+        return self._stable_at_ns[name]
+
+    def failure(self) -> tuple[str, str] | None:
+        """Return the failed service and the reason, or None if the update may still succeed.
+
+        Optional dependencies are ignored.
+        """
+        for change in self._update.services:
+            status = self.service(change.name)
+            is_ignored = self.is_optional(change.name) or self._is_dropped(change)
+            if change.is_waiting or status is None or is_ignored:
+                continue
+            if reason := self._failure_reason(change, status):
+                return change.name, reason
+        waiting = (change for change in self._update.services if change.is_waiting)
+        return next(filter(None, map(self._failed_dependency, waiting)), None)
+
+    def _is_dropped(self, change: ServiceChange) -> bool:
+        """Return whether a change is left over from an earlier update and no longer in the spec."""
+        return self._update.state is UpdateState.UPDATING and change.name not in self.specs
+
+    def _failure_reason(self, change: ServiceChange, status: ServiceView) -> str:
+        update = status.service.update
+        if self._is_healthy(status):
+            is_rolled_back = status.service.is_rolled_back
+            return update.reason or update.message if is_rolled_back and update else ""
+        if status.phase in _FAILED and update is not None and not update.is_requested:
+            return update.reason or update.message
+        if status.phase is Phase.GAVE_UP:
+            return _problems(status) or "its tasks have exited"
+        if change.before is None and self._is_looping(change, status):
+            return _problems(status)
+        return self._timeout_reason(change, status)
+
+    def _is_looping(self, change: ServiceChange, status: ServiceView) -> bool:
+        """Return whether a new service has been in a restart loop long enough to count as failed.
+
+        A service that has a health check, or that other services are waiting for, is not considered
+        failed until its deadline.
+        """
+        is_awaited = any(
+            dependency.is_required and self._is_waiting(dependency.service)
+            for dependency in self._dependents.get(change.name, ())
+        )
+        has_restarts = any(problem.restarts for problem in status.problems)
+        is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
+        return is_eligible and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
+
+    def _is_waiting(self, name: str) -> bool:
+        change = self._changes.get(name)
+        return change is not None and change.is_waiting
+
+    def stuck_reason(self, change: ServiceChange) -> str:
+        """Return why a service's rollback is stuck, or "" if it can still succeed."""
+        status = self.service(change.name)
+        if status is None or self.is_done(change):
+            return change.message if change.is_waiting else ""
+        if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
+            return _problems(status) or "its rollback is paused"
+        return self._timeout_reason(change, status)
+
+    def _is_healthy(self, status: ServiceView) -> bool:
+        """Return whether a service is running as specified, ignoring unschedulable slots."""
+        if status.service.holds and status.desired:
+            return False
+        # A completed update says nothing about a service that has slept since.
+        is_waking = status.service.spec.can_sleep and not status.running
+        is_updated = status.service.is_updated and not is_waking
+        if status.is_converged or (is_updated and not self._unready_tasks(status)):
+            return True
+        if status.phase is not Phase.STARTING or not status.running:
+            return False
+        tasks = self._view.tasks_of_service(status.service.id)
+        pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
+        if status.service.budget_wait:
+            # A drain or restart is waiting. Its successors say nothing about this update.
+            serving = {
+                task.slot
+                for task in self._view.tasks_of_service(status.service.id)
+                if is_running(task)
+            }
+            return all(task.slot in serving or _has_no_node(task) for task in pending)
+        return bool(pending) and all(map(_has_no_node, pending))
+
+    def _unready_tasks(self, status: ServiceView) -> list[Task]:
+        """Return a service's unready tasks, except in slots that its update was allowed to skip."""
+        if not any(problem.is_unready for problem in status.problems):
+            return []
+        update = status.service.update
+        skipped = () if update is None else update.failed_slots
+        tasks = unready_tasks(self._view.tasks_of_service(status.service.id))
+        return [task for task in tasks if task.slot not in skipped]
+
+    def is_optional(self, name: str) -> bool:
+        """Return whether a service has dependents and is optional for all of them."""
+        return name in self._optional
+
+    def next_deadline_at_ns(self, changes: Sequence[ServiceChange]) -> int | None:
+        """Return the earliest upcoming deadline of these changes, if any."""
+        deadlines = []
+        for change in changes:
+            for name in (
+                change.name,
+                *(dependency.on for dependency in self._dependencies_of(change.name)),
+            ):
+                status, related = self.service(name), self._changes.get(name, change)
+                if status is not None and _has_deadline(status):
+                    deadlines.append(self._deadline_at_ns(related, status))
+                elif status is not None:
+                    deadlines.append(self._stable_at(related, status))
+        return min((deadline for deadline in deadlines if deadline > self._now_ns), default=None)
+
+    # --------------------------------------------------------------------------- dependencies
+
+    def _dependencies_of(self, name: str) -> list[Dependency]:
+        return self._dependencies.get(name, [])
+
+    def _unmet_reason(self, dependency: Dependency) -> str:
+        """Return why a dependency is not met, or "" if it is met or can be skipped."""
+        key = dependency.on, dependency.condition, dependency.is_required
+        if key not in self._unmet:
+            self._unmet[key] = self._evaluate_dependency(dependency)
+        return self._unmet[key]
+
+    def _evaluate_dependency(self, dependency: Dependency) -> str:
+        on, condition = dependency.on, dependency.condition
+        message = f"waiting for {on} {_NEEDS[condition]}"
+        change, status = self._changes.get(on), self.service(on)
+        if change is not None and change.is_waiting:
+            return message
+        if status is None:
+            return message if on in self.specs and dependency.is_required else ""
+        if self._is_met(status, condition, is_changed=change is not None):
+            return ""
+        has_failed = status.phase in (*_FAILED, Phase.GAVE_UP) or bool(
+            self._timeout_reason(change, status)
+        )
+        return "" if has_failed and not dependency.is_required else message
+
+    def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
+        if status.service.spec.mode.is_job:
+            if condition is Condition.COMPLETED:
+                return status.phase is Phase.COMPLETED
+            return status.phase is Phase.COMPLETED or status.running > 0
+        if condition is Condition.COMPLETED:
+            return status.phase is Phase.COMPLETED
+        if status.service.is_sleeping:
+            return False  # The waiting service wakes it.
+        if is_changed and status.service.update is not None:
+            return self._is_healthy(status)
+        if self._is_healthy(status):
+            return True  # Possibly with zero replicas.
+        if condition is Condition.HEALTHY:
+            return not is_changed and status.running > 0
+        return status.running > 0 or self._has_started(status)
+
+    def _has_started(self, status: ServiceView) -> bool:
+        """Return whether a task has finished `post_start` and is awaiting a passing check."""
+        tasks = self._view.tasks_of_service(status.service.id)
+        return any(
+            task.is_wanted
+            and (
+                task.status.is_unready
+                or (task.status.state is TaskState.STARTING and task.status.start_bound_ns)
+            )
+            for task in tasks
+        )
+
+    # ---------------------------------------------------------------------------- deadlines
+
+    def _failed_dependency(self, change: ServiceChange) -> tuple[str, str] | None:
+        """Return a required dependency that can no longer be met and the reason, if any.
+
+        A running job has no deadline.
+        """
+        for dependency in self._dependencies_of(change.name):
+            status, dependency_change = (
+                self.service(dependency.on),
+                self._changes.get(dependency.on),
+            )
+            if not dependency.is_required or not self._unmet_reason(dependency):
+                continue
+            if status is None or status.phase is Phase.REMOVING:
+                if not self._is_waiting(dependency.on):
+                    return dependency.on, "it was removed"
+                continue
+            if status.phase is Phase.GAVE_UP:
+                return dependency.on, _problems(status) or "its tasks have exited"
+            if reason := self._timeout_reason(dependency_change, status):
+                return dependency.on, reason
+        return None
+
+    def _timeout_reason(self, change: ServiceChange | None, status: ServiceView) -> str:
+        """Return a message if an unhealthy service has missed its deadline, or "" otherwise."""
+        if not _has_deadline(status) or self._now_ns < self._deadline_at_ns(change, status):
+            return ""
+        limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS
+        goal = "ready" if self._unready_tasks(status) else "healthy"
+        return f"not {goal} after {limit_s:g} s ({_problems(status) or 'still starting'})"
+
+    def _deadline_at_ns(self, change: ServiceChange | None, status: ServiceView) -> int:
+        """Return the time by which a service must be healthy."""
+        since_ns = change.since_ns if change is not None and change.since_ns else 0
+        spec = status.service.spec
+        # Scaling updates the current revision. New replicas get the full time to start.
+        row = self._view.get(Revision, revision_id(status.service.id, status.service.revision))
+        if row is not None and row.updated_at_ns > row.created_at_ns:
+            since_ns = max(since_ns, row.updated_at_ns)
+        # A task that was ready gets the full time to recover, however long the deploy has run.
+        unready_at_ns = (task.ready_changed_at_ns for task in self._unready_tasks(status))
+        since_ns = max(
+            since_ns, self._update.started_at_ns, status.service.hold_ended_at_ns, *unready_at_ns
+        )
+        return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
+
+
+def _has_no_node(task: Task) -> bool:
+    cause = task.status.cause
+    return task.node_id is None and cause is not None and cause.code is ProblemCode.NO_NODE
+
+
+def _has_deadline(status: ServiceView) -> bool:
+    """Return whether a service must become healthy by a deadline.
+
+    Jobs may run for as long as they need, and updates have separate deadlines.
+    """
+    is_changing = status.phase in (Phase.UPDATING, Phase.ROLLING_BACK) or status.service.holds
+    return not status.is_converged and not is_changing and not status.service.spec.mode.is_job
+
+
+def _problems(status: ServiceView) -> str:
+    return "; ".join(problems(status))

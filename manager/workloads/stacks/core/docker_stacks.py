@@ -1,0 +1,213 @@
+"""Tracks stacks that are deployed by Docker clients.
+
+The Docker API has no stack objects: clients create or update services one at a time and label them.
+Changes that arrive within a short window are grouped into one stack revision, which can be compared
+and rolled back to. As in Swarm, each service is updated according to its own policy and does not
+wait for other services, so such a stack has no `StackUpdate`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from skep.domain import stackstatus
+from skep.domain.base import SECOND_NS, StackId, replace
+from skep.domain.checks.files import check_stack_name
+from skep.domain.messages.control import StackVerdict
+from skep.domain.rows.objects import Network, Service
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.downgrades import is_same_version
+from skep.manager.workloads.resources.core.stack_revisions import (
+    add_revision,
+    record_failure,
+    revisions_of,
+)
+from skep.manager.workloads.resources.core.status import service_view
+
+NewId = Callable[[], str]
+R = TypeVar("R", Service, Network)
+
+NOTE = "by Docker's API"
+# Between two services, a client may be waiting for an unresponsive registry.
+SAME_DEPLOY_NS = 30 * SECOND_NS
+
+
+def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
+    """Move all services and networks with a stack's label into that stack, creating it if needed.
+
+    Returns:
+        The stack, or None if it does not exist and nothing has its label.
+    """
+    stack = tx.named(Stack, name)
+    services = list(_unadopted(tx, Service, name))
+    networks = list(_unadopted(tx, Network, name))
+    if stack is None and (services or networks):
+        spec = StackSpec(
+            name=name,
+            services=tuple(row.spec for row in services),
+            networks=tuple(row.spec for row in networks),
+            replicas_kept=tuple(row.name for row in services),
+        )
+        stack = Stack(id=StackId(new_id()), name=name, spec=spec)
+        tx.create(stack)
+        add_revision(tx, stack, NOTE)
+    for row in (*services, *networks):
+        assert stack is not None
+        tx.update(replace(row, stack_id=stack.id))
+    return stack
+
+
+def with_completion(tx: Transaction, stack: Stack) -> Stack:
+    """Mark the stack's latest Docker-deployed revision complete if its rollout succeeded.
+
+    For any stack, also record the result of `find_failure`. Return the resulting stack.
+    """
+    if failure := find_failure(tx, stack):
+        record_failure(tx, stack, failure)
+    if stack.update is not None or stack.complete_revision == stack.revision:
+        return stack
+    views = [service_view(tx, service) for service in _services(tx, stack)]
+    is_complete = views and stackstatus.evaluate(stack, views).verdict is StackVerdict.SUCCEEDED
+    return replace(stack, complete_revision=stack.revision) if is_complete else stack
+
+
+def find_failure(view: View, stack: Stack) -> str:
+    """Return how a service has abandoned the stack's latest revision, or "" if none has.
+
+    A user may have rolled the service back. In a Docker-deployed revision, its update may also have
+    failed.
+    """
+    row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if row is None or row.abandoned_at_ns is not None:
+        return ""
+    for spec in stack.spec.services:
+        service = view.named(Service, spec.name)
+        if service is None or service.stack_id != stack.id or service.update is None:
+            continue
+        update = service.update
+        is_undone = update.state.is_rollback and update.is_requested
+        is_recent = update.started_at_ns >= row.created_at_ns
+        if is_undone and is_recent and not is_same_version(spec, service.spec):
+            return f"{service.name} was rolled back manually"
+        if stack.update is not None:
+            continue
+        is_reverted = service.requested_revision != service.revision
+        if service.update.state is UpdateState.PAUSED or (
+            is_reverted and service.spec.task != spec.task
+        ):
+            return f"{service.name}: {service.update.reason or service.update.message}"
+    return ""
+
+
+def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> StackId:
+    """Update a stack's spec before one of its services is created or updated.
+
+    Raises:
+        Rejected: The stack name is invalid.
+        CallError: The stack is being removed.
+    """
+    check_stack_name(name, "stack")
+    stack = adopt_stack(tx, name, new_id)
+    if stack is None:
+        stack = Stack(id=StackId(new_id()), name=name, spec=StackSpec(name=name))
+        tx.create(stack)
+        add_revision(tx, stack, NOTE)
+    if stack.is_removing:
+        raise failed_precondition(f"stack {name!r} is still being removed; try again shortly")
+    _change(tx, stack, spec.name, spec)
+    return stack.id
+
+
+def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) -> None:
+    """Update a stack's spec before one of its services is removed.
+
+    The stack is deleted with its last service. Docker clients remove its networks, configs and
+    secrets themselves.
+    """
+    stack = adopt_stack(tx, name, new_id)
+    if stack is None or stack.is_removing:
+        return
+    if any(not row.is_removing and row.id != service.id for row in _services(tx, stack)):
+        _change(tx, stack, service.name, None)
+        return
+    for network in tx.all(Network):
+        if network.stack_id == stack.id:
+            labels = tuple(sorted({**dict(network.spec.labels), STACK_LABEL: name}.items()))
+            labeled = replace(network.spec, labels=labels)
+            tx.update(replace(network, stack_id=None, spec=labeled))
+    for revision in revisions_of(tx, stack):
+        tx.remove(StackRevision, revision.id)
+    tx.remove(Stack, stack.id)
+
+
+def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) -> None:
+    """Update a service's spec in the stack, or remove it if `spec` is None."""
+    old = _spec_of(stack, name)
+    if old is None or spec is None:
+        is_same = old is spec
+    else:
+        # Scaling can be frequent and does not create a revision.
+        is_same = replace(old, replicas=spec.replicas) == spec
+    if is_same or (stack.update is not None and stack.update.state.is_active):
+        return
+    services = [item for item in stack.spec.services if item.name != name]
+    replicas_kept = tuple(item for item in stack.spec.replicas_kept if item != name)
+    if spec is not None:
+        services.append(spec)
+        replicas_kept += (name,)
+    network_names = {item.name for item in stack.spec.networks}
+    networks = (row.spec for row in tx.all(Network) if row.stack_id == stack.id)
+    new_spec = replace(
+        stack.spec,
+        services=tuple(services),
+        networks=(
+            *stack.spec.networks,
+            *(item for item in networks if item.name not in network_names),
+        ),
+        replicas_kept=replicas_kept,
+    )
+    current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if current is not None and _is_open(tx, current, name):
+        tx.update(replace(stack, spec=new_spec, update=None))
+        tx.update(replace(current, spec=new_spec))
+        return
+    stack = with_completion(tx, stack)
+    stack = replace(stack, spec=new_spec, update=None, watch=None, revision=stack.revision + 1)
+    tx.update(stack)
+    add_revision(tx, stack, NOTE)
+
+
+def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
+    """Return whether a change to this service is part of the latest revision.
+
+    A deploy sends each service only once.
+    """
+    is_recent = tx.now_ns - (current.updated_at_ns or tx.now_ns) < SAME_DEPLOY_NS
+    if current.note != NOTE or not is_recent:
+        return False
+    before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.number - 1))
+    return _spec_of(current, name) == (None if before is None else _spec_of(before, name))
+
+
+def _services(view: View, stack: Stack) -> list[Service]:
+    return [row for row in view.all(Service) if row.stack_id == stack.id]
+
+
+def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:
+    return next((spec for spec in row.spec.services if spec.name == name), None)
+
+
+def _unadopted(view: View, kind: type[R], name: str) -> Iterator[R]:
+    """Yield the services or networks that have a stack's label but are not yet part of it."""
+    for row in view.all(kind):
+        if isinstance(row, Service) and row.one_off is not None:
+            continue
+        if row.stack_id is None and not row.is_removing and labeled_stack(row.spec.labels) == name:
+            yield row

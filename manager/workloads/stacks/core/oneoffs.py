@@ -1,0 +1,341 @@
+"""Starts and lists one-off runs. See `skep.domain.rows.oneoffs` for how they are stored."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from skep.domain.base import Pairs, ServiceId, TaskId, pairs, replace
+from skep.domain.ingress import INGRESS_LABELS
+from skep.domain.messages.oneoffs import (
+    ListOneOffsRequest,
+    ListOneOffsResponse,
+    OneOffSpec,
+    OneOffView,
+    StartOneOffRequest,
+)
+from skep.domain.rows.nodes import Node, NodeRole, NodeState, supports_task_streams
+from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
+from skep.domain.rows.oneoffs import OneOff, Origin
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState
+from skep.domain.spec.jobs import JobStatus
+from skep.domain.spec.service import (
+    DOCKER,
+    EndpointMode,
+    HealthCheck,
+    NetworkUse,
+    RestartCondition,
+    RestartPolicy,
+    RunSpec,
+    ServiceMode,
+    ServiceSpec,
+    UpdateOrder,
+)
+from skep.domain.spec.stacklabel import STACK_LABEL
+from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.storage import has_writable_storage, normalize_path
+from skep.errors import CallError, Code, invalid_field
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import author_of, is_limited
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.oneoffs import find_excluding_runs, runs_of
+from skep.manager.orchestration.services.revisions import latest_revision, stack_name
+from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
+from skep.manager.orchestration.volumes.writers import previous_writers
+from skep.manager.workloads.resources.core.checks import check_name_free, mark_removed
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.stacks.core.release_watch import record_run
+
+# Finished runs retained per service. Each keeps its container and logs on a node.
+HISTORY_LIMIT = 10
+# A run's name is a DNS label, like any other service name.
+_NAME_LIMIT = 63
+_SUFFIX_DIGITS = 8
+
+
+def start_one_off(
+    tx: Transaction, request: StartOneOffRequest, new_id: Callable[[], str]
+) -> OneOffView:
+    """Create a run of a service, and its only task.
+
+    Raises:
+        Rejected: The request is invalid.
+        CallError: The service does not exist or is being removed, its default command must not
+            run now, or a manager has not been upgraded.
+    """
+    return create_run(tx, request, new_id, is_recorded=True)
+
+
+def create_run(
+    tx: Transaction,
+    request: StartOneOffRequest,
+    new_id: Callable[[], str],
+    *,
+    is_recorded: bool = False,
+) -> OneOffView:
+    """Create a run, as `start_one_off` does.
+
+    If `is_recorded` is set, the run joins the service's history and counts as a possible migration.
+    """
+    _check_request(request)
+    _check_managers(tx)
+    parent = _find_parent(tx, request.ref)
+    run_id = ServiceId(new_id())
+    suffix = f"-run-{run_id[-_SUFFIX_DIGITS:]}"
+    name = parent.name[: _NAME_LIMIT - len(suffix)] + suffix
+    check_name_free(tx, Service, name, "spec")
+    origin = Origin(service_id=parent.id, service_name=parent.name, is_attached=request.is_attached)
+    task = replace(
+        _build_task(tx, parent, TaskId(new_id())),
+        service_id=run_id,
+        service_name=name,
+        origin=origin,
+        desired_state=DesiredState.READY if request.is_attached else DesiredState.RUNNING,
+    )
+    retained = volumes_of_slot(
+        parent, parent.spec, task.slot, volumes_of_service(tx, parent, tx.all(Volume))
+    )
+    is_default = not (request.spec.command or request.spec.entrypoint)
+    excludes_service = is_default and _is_single_writer(parent.spec, retained)
+    if excludes_service:
+        _check_no_writer(tx, parent)
+    run = _build_run(parent.spec, request.spec, retained)
+    service = Service(
+        id=run_id,
+        name=name,
+        spec=_build_spec(parent.spec, name, run, stack_name(tx, parent)),
+        job=JobStatus(),
+        one_off=OneOff(origin=origin, author=author_of(tx), excludes_service=excludes_service),
+    )
+    if is_recorded:
+        _trim_history(tx, parent)
+        record_run(tx, parent)
+    tx.create(service)
+    tx.create(_build_revision(tx, service, parent))
+    tx.create(task)
+    return OneOffView(service=service, task=task)
+
+
+def get_one_off(view: View, ref: str) -> OneOffView:
+    """Return a run. Raises CallError if it does not exist."""
+    try:
+        run = _view_of(view, find(view, Service, ref))
+    except CallError as error:
+        if error.code is not Code.NOT_FOUND:
+            raise
+        run = None
+    if run is None:
+        raise CallError(Code.NOT_FOUND, f"run {ref[:80]!r} not found; it may have been removed")
+    return run
+
+
+def list_one_offs(view: View, request: ListOneOffsRequest) -> ListOneOffsResponse:
+    """Return all runs, or the runs of one service. Raises CallError for an unknown service."""
+    if request.service:
+        services = runs_of(view, find(view, Service, request.service))
+    else:
+        services = [row for row in view.all(Service) if row.one_off and not row.is_removing]
+    services.sort(key=lambda row: (row.created_at_ns, row.name))
+    return ListOneOffsResponse(runs=tuple(filter(None, (_view_of(view, row) for row in services))))
+
+
+def _view_of(view: View, service: Service) -> OneOffView | None:
+    task = next(iter(view.tasks_of_service(service.id)), None)
+    if service.one_off is None or task is None:
+        return None
+    return OneOffView(service=service, task=task)
+
+
+def _check_request(request: StartOneOffRequest) -> None:
+    spec = request.spec
+    if (spec.is_tty or spec.has_input) and not request.is_attached:
+        raise invalid_field("spec.has_input", "a detached run cannot have stdin or a terminal")
+    if spec.entrypoint == ("",) and not spec.command:
+        raise invalid_field("spec.command", "a command is required if the entrypoint is removed")
+    if spec.working_dir and not spec.working_dir.startswith("/"):
+        raise invalid_field("spec.working_dir", "must be an absolute path")
+    if any(not name or "=" in name for name, _ in spec.env):
+        raise invalid_field("spec.env", "a variable name must not be empty or contain '='")
+    env = (part for pair in spec.env for part in pair)
+    texts = (*spec.command, *spec.entrypoint, *env, spec.user, spec.working_dir)
+    if any("\0" in text for text in texts):
+        raise invalid_field("spec", "must not contain a NUL byte")
+
+
+def _check_managers(view: View) -> None:
+    """Reject a run while a manager would store it as an ordinary job, and keep it that way."""
+    for node in view.all(Node):
+        has_agent = bool(node.description.attributes)
+        if node.role is NodeRole.MANAGER and has_agent and not supports_task_streams(node):
+            raise failed_precondition(
+                f"one-off runs require a newer version of Skep on manager {node.name}; finish the "
+                "upgrade, or use 'skep exec'"
+            )
+
+
+def _find_parent(view: View, ref: str) -> Service:
+    parent = find(view, Service, ref)
+    if parent.one_off is not None:
+        origin = parent.one_off.origin.service_name
+        raise failed_precondition(f"{parent.name!r} is a run; specify its service, {origin}")
+    stack = view.get(Stack, parent.stack_id or "")
+    if parent.is_removing or (stack is not None and stack.is_removing):
+        raise failed_precondition(f"service {parent.name!r} is being removed")
+    return parent
+
+
+def _build_task(view: View, parent: Service, task_id: TaskId) -> Task:
+    """Build a task in the service's first slot, so that it gets the storage of that slot."""
+
+    def rank(task: Task) -> tuple[bool, int]:
+        node = view.get(Node, task.node_id or "")
+        return node is None or node.state is NodeState.DOWN, task.slot
+
+    tasks = view.tasks_of_service(parent.id)
+    first = min(
+        (t for t in tasks if t.desired_state is not DesiredState.REMOVE), key=rank, default=None
+    )
+    default_slot = 1 if parent.spec.mode is ServiceMode.REPLICATED else 0
+    return Task(
+        id=task_id,
+        service_id=parent.id,
+        service_name=parent.name,
+        revision=1,
+        slot=default_slot if first is None else first.slot,
+        pinned_node_id=None if first is None else first.pinned_node_id,
+        run=1,
+    )
+
+
+def _is_single_writer(spec: ServiceSpec, retained: Mapping[str, Volume]) -> bool:
+    has_storage = bool(retained) or has_writable_storage(spec)
+    return spec.task.is_exclusive or (
+        has_storage and spec.update.order is not UpdateOrder.START_FIRST
+    )
+
+
+def _check_no_writer(view: View, parent: Service) -> None:
+    """Reject the default command of a single-writer service while another instance may be running.
+
+    A task with the desired state READY has not started, and will wait for the run.
+    """
+    remedy = "specify a command, or stop"
+    danger = "so its default command would be a second writer to the same data"
+    for task in view.tasks_of_service(parent.id):
+        may_run = task.desired_state is not DesiredState.READY and not task.is_canceled
+        if may_run and not task.is_terminal:
+            raise failed_precondition(
+                f"service {parent.name!r} is running, {danger}; {remedy} the service first"
+            )
+    runs = find_excluding_runs(view, parent)
+    run_tasks = (task for run in runs for task in view.tasks_of_service(run.id))
+    for task in (*run_tasks, *previous_writers(view, parent)):
+        if not task.is_terminal:
+            raise failed_precondition(
+                f"{task.service_name} is running with the storage of service {parent.name!r}, "
+                f"{danger}; {remedy} {task.service_name} first"
+            )
+
+
+def _build_run(parent: ServiceSpec, changes: OneOffSpec, retained: Mapping[str, Volume]) -> RunSpec:
+    """Return the service's run spec with the user's changes, and without health check or hooks."""
+    run = parent.task.run
+    if changes.entrypoint:
+        run = replace(run, command=tuple(map(_escape, changes.entrypoint)), args=())
+    if changes.command:
+        run = replace(run, args=tuple(map(_escape, changes.command)))
+    is_container = parent.task.engine == DOCKER
+    if not is_container and run.command == ("",):
+        run = replace(run, command=())
+    env = {name: _escape(value) for name, value in changes.env}
+    streams = replace(run.container, is_tty=changes.is_tty, is_stdin_open=changes.has_input)
+    return replace(
+        run,
+        env=pairs({**dict(run.env), **env}),
+        user=changes.user or run.user,
+        working_dir=_escape(changes.working_dir) or run.working_dir,
+        mounts=_with_retained_volumes(run.mounts, retained),
+        container=streams if is_container else run.container,
+        health=HealthCheck(test=("NONE",)) if is_container else None,
+        ready=None,
+        leader=None,
+        pre_start=(),
+        post_start=(),
+        pre_stop=(),
+    )
+
+
+def _escape(text: str) -> str:
+    """Return a template that expands to `text`."""
+    return text.replace("{{", '{{"{{"}}')
+
+
+def _with_retained_volumes(
+    mounts: tuple[Mount, ...], retained: Mapping[str, Volume]
+) -> tuple[Mount, ...]:
+    """Return the mounts with the service's retained anonymous volumes mounted by name."""
+    if not retained:
+        return mounts
+    by_target = {normalize_path(mount.target): mount for mount in mounts}
+    for target, volume in retained.items():
+        declared = by_target.get(target) or Mount(kind=MountKind.VOLUME, target=target)
+        by_target[target] = replace(declared, source=volume.name)
+    return tuple(by_target.values())
+
+
+def _build_spec(parent: ServiceSpec, name: str, run: RunSpec, stack: str) -> ServiceSpec:
+    """Return the spec of a run. It has no ports, routes, aliases or virtual IPs."""
+    task = replace(
+        parent.task,
+        run=run,
+        restart=RestartPolicy(condition=RestartCondition.NONE),
+        placement=replace(parent.task.placement, max_replicas_per_node=None),
+        networks=tuple(
+            NetworkUse(network=use.network, driver_options=use.driver_options)
+            for use in parent.task.networks
+        ),
+    )
+    return ServiceSpec(
+        name=name,
+        task=task,
+        labels=_build_labels(parent.labels, stack),
+        mode=ServiceMode.REPLICATED_JOB,
+        replicas=0,
+        endpoint_mode=EndpointMode.DNSRR,
+    )
+
+
+def _build_labels(labels: Pairs, stack: str) -> Pairs:
+    """Return the labels that templates may refer to, and the stack that owns the run."""
+    kept = {
+        name: value
+        for name, value in labels
+        if not name.lower().startswith(("traefik.", INGRESS_LABELS)) and name != STACK_LABEL
+    }
+    return pairs(kept | ({STACK_LABEL: stack} if stack else {}))
+
+
+def _build_revision(tx: Transaction, service: Service, parent: Service) -> Revision:
+    """Return a run's revision. It is confined if a deployer wrote the spec or the command."""
+    source = latest_revision(tx, parent.id, parent.task_revision)
+    first = tx.get(Revision, revision_id(parent.id, parent.task_revision))
+    return Revision(
+        id=revision_id(service.id, 1),
+        service_id=service.id,
+        number=1,
+        spec=service.spec,
+        task_revision=1,
+        note=f"run of {parent.name}",
+        author=author_of(tx),
+        is_confined=is_limited(tx.caller)
+        or any(row and row.is_confined for row in (source, first)),
+    )
+
+
+def _trim_history(tx: Transaction, parent: Service) -> None:
+    """Remove a service's oldest finished runs, leaving space for one more."""
+    finished = [run for run in runs_of(tx, parent) if run.one_off and run.one_off.finished_at_ns]
+    finished.sort(key=lambda run: (run.updated_at_ns, run.name), reverse=True)
+    for run in finished[HISTORY_LIMIT - 1 :]:
+        mark_removed(tx, run)

@@ -1,0 +1,81 @@
+"""Completes the spec of a deploy that contains only some services of a stack."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from skep.domain.hostpaths import find_path_uses
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.partial_deploy import merge_services
+from skep.domain.project import contains, display
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import StackSpec
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.stacks.core.project_mounts import find_undecided
+
+
+def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
+    """Return the spec that the stack will have after a deploy.
+
+    Raises:
+        CallError: The deploy is partial, and would affect other services.
+    """
+    part = request.spec
+    if not request.is_partial:
+        return part
+    stack = view.named(Stack, part.name)
+    is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
+    if request.prune or request.is_rollback or is_preview:
+        raise failed_precondition(
+            "pruning, rollbacks and previews apply to the whole stack; do not select services"
+        )
+    if stack is None:
+        return merge_services(StackSpec(name=part.name), part, ())
+    update, names = stack.update, {spec.name for spec in part.services}
+    if update is not None and update.state in (UpdateState.UPDATING, UpdateState.PAUSED):
+        # The new revision would claim that these services run a spec that they never received.
+        waiting = sorted({change.name for change in update.services if change.is_waiting} - names)
+        if waiting:
+            raise failed_precondition(
+                f"the last deploy of stack {stack.name!r} has not reached {', '.join(waiting)} "
+                "yet; wait for it, include these services, or deploy the whole stack"
+            )
+    existing = (row.name for row in view.all(Service) if row.stack_id == stack.id)
+    spec = merge_services(stack.spec, part, existing)
+    _reject_split_paths(view, spec, names)
+    return spec
+
+
+def is_checked(view: View, stack: Stack | None, request: DeployStackRequest) -> bool:
+    """Return whether the specs that a deploy takes over from the stack have been authorized."""
+    if stack is None or not request.is_partial:
+        return True
+    row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    return row is not None and row.is_checked
+
+
+def _reject_split_paths(view: View, spec: StackSpec, selected: Set[str]) -> None:
+    """Reject a new project path that may overlap a bind mount of a service that is not selected.
+
+    Skep 0.2.0 did not record project paths, so only that service's entry in the file can tell. A
+    new volume would take the place of the bind mount at the next deploy of the whole stack.
+    """
+    new = {mount.project.path for mount in find_undecided(view, spec) if mount.project}
+    related = [
+        local.path
+        for local in spec.local_paths
+        if any(contains(local.path, path) or contains(path, local.path) for path in new)
+    ]
+    for service in (item for item in spec.services if related and item.name not in selected):
+        for use in find_path_uses(service):
+            if not (use.is_bind and use.is_data) or (use.mount and use.mount.project):
+                continue
+            for path in related:
+                if path == "." or use.path.endswith(f"/{path.rpartition('../')[2]}"):
+                    raise failed_precondition(
+                        f"{display(path)} may be the bind mount {use.path} of {service.name}; "
+                        "include that service, or deploy the whole stack"
+                    )

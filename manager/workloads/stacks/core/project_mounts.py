@@ -1,0 +1,198 @@
+"""Decides what each mount from a stack's project directory becomes.
+
+This is the only place that makes this decision. In order of precedence, a path is:
+
+1. Stored where it or its nearest ancestor was stored before (see `project_layout`).
+2. A bind mount, if it is used in place or a link leads out of the project directory.
+3. A new volume, if a service writes to it.
+4. A read-only copy.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Collection, Iterator
+
+from skep.domain.base import VolumeId, replace
+from skep.domain.checks.container import file_target
+from skep.domain.checks.service import check_stack
+from skep.domain.messages.control import MountOutcome
+from skep.domain.options.option import with_value
+from skep.domain.project import below, contains, display, lineage, volume_name
+from skep.domain.rows.objects import Volume
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.storage import BIND, LocalPathState, Mount, MountKind, ProjectMount
+from skep.domain.storage import normalize_path, storage_of
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.stacks.core.project_content import Contents
+from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.stacks.core.project_support import check_support
+
+
+def find_undecided(view: View, spec: StackSpec) -> list[Mount]:
+    """Return the mounts of project paths that have not been deployed as any kind."""
+    if not spec.local_paths:
+        return []
+    layout = Layout(view, spec)
+    return [
+        mount
+        for path, mounts in layout.requested.items()
+        if path not in layout.shipped and layout.find_root(path) is None
+        for mount in mounts
+    ]
+
+
+def resolve_mounts(
+    view: View, spec: StackSpec, *, in_place: Collection[str] = (), is_plan: bool = False
+) -> tuple[StackSpec, tuple[MountOutcome, ...]]:
+    """Give each project mount of a stack its kind.
+
+    Args:
+        view: The cluster state.
+        spec: The requested spec, which has been validated.
+        in_place: The client's absolute paths that stay bind mounts, unless they already have
+            another kind.
+        is_plan: Accept content that has not been uploaded yet.
+
+    Returns:
+        The spec to store, and the outcome for each path.
+
+    Raises:
+        CallError: A read-only path is missing, content that is needed cannot be shipped, or no
+            node can provide a mount.
+    """
+    if not spec.local_paths:
+        return spec, ()
+    resolver = _Resolver(view, spec, in_place, is_plan=is_plan)
+    spec = replace(spec, services=tuple(map(resolver.resolve, spec.services)), local_paths=())
+    check_stack(spec)
+    check_support(view, spec)
+    return spec, resolver.describe()
+
+
+class _Resolver:
+    """Resolves the mounts of one deploy request."""
+
+    def __init__(
+        self, view: View, spec: StackSpec, in_place: Collection[str], *, is_plan: bool
+    ) -> None:
+        self._layout = layout = Layout(view, spec)
+        self._locals = {local.path: local for local in spec.local_paths}
+        self._contents = Contents(view, spec, layout, is_plan=is_plan)
+        # Ancestors come first, so that their descendants join them.
+        for path in sorted(layout.requested, key=lambda path: len(list(lineage(path)))):
+            local, source = self._locals[path], layout.requested[path][0].source
+            is_undecided = path not in layout.shipped and layout.find_root(path) is None
+            if is_undecided and (source in in_place or local.state is LocalPathState.OUTSIDE):
+                layout.roots[path] = Root(path, MountKind.BIND, source)
+            elif layout.is_writable(path) and layout.find_root(path) is None:
+                name = volume_name(spec.name, path)
+                is_read = local.state in (LocalPathState.CONTENT, LocalPathState.EMPTY)
+                is_file = local.is_file if is_read else self._contents.is_file(path)
+                layout.roots[path] = Root(path, MountKind.VOLUME, name, is_file)
+
+    def resolve(self, spec: ServiceSpec) -> ServiceSpec:
+        """Return a service's spec with its project mounts resolved."""
+        run = spec.task.run
+        if not any(map(self._layout.unresolved_path, run.mounts)):
+            return spec
+        targets = {normalize_path(mount.target) for mount in run.mounts}
+        targets |= {file_target(use, is_secret=False) for use in run.configs}
+        targets |= {file_target(use, is_secret=True) for use in run.secrets}
+        mounts: list[Mount] = []
+        for mount in run.mounts:
+            path = self._layout.unresolved_path(mount)
+            if not path:
+                mounts.append(mount)
+            elif kept := self._contents.keep_file(spec, mount, path):
+                spec = kept
+            else:
+                mounts.append(resolved := self._resolve_mount(mount, path))
+                mounts += self._imply_mounts(resolved, path, targets)
+        return with_value(spec, "task.run.mounts", tuple(mounts))
+
+    def _resolve_mount(self, mount: Mount, path: str) -> Mount:
+        root = self._layout.find_root(path)
+        if root is not None:
+            return self._mount_root(mount, root, path)
+        is_file, content = self._contents.ship(path)
+        project = ProjectMount(path=path, is_file=is_file, content=content)
+        return Mount(kind=MountKind.TMPFS, target=mount.target, is_read_only=True, project=project)
+
+    def _mount_root(self, mount: Mount, root: Root, path: str) -> Mount:
+        if root.kind is MountKind.BIND:
+            # Adding the path to an existing bind mount would replace its tasks.
+            project = None if root.is_legacy else ProjectMount(path=path)
+            return replace(mount, source=locate(root, path), project=project)
+        is_file = root.is_file if path == root.path else self._contents.is_file(path)
+        project = ProjectMount(
+            path=path,
+            root=root.path,
+            is_file=is_file,
+            content=self._contents.seed(root),
+            subpath_content=self._contents.seed_subpath(root, path),
+        )
+        return Mount(
+            kind=MountKind.VOLUME,
+            target=mount.target,
+            source=root.source,
+            subpath=locate(root, path),
+            is_read_only=mount.is_read_only,
+            is_movable=mount.is_movable,
+            # A bind mount hides the image's files.
+            is_no_copy=True,
+            project=project,
+        )
+
+    def _imply_mounts(self, parent: Mount, path: str, targets: set[str]) -> Iterator[Mount]:
+        """Yield a mount for each root below `path`, where the service expects to find its data."""
+        base = normalize_path(parent.target)
+        covered = [target for target in targets if target.startswith(f"{base}/")]
+        for root in sorted(self._layout.roots.values(), key=lambda root: root.path):
+            if root.path == path or not contains(path, root.path):
+                continue
+            rest = below(path, root.path)
+            target = posixpath.join(base, rest)
+            is_included = parent.kind is MountKind.BIND and root.source == f"{parent.source}/{rest}"
+            if is_included or any(f"{target}/".startswith(f"{other}/") for other in covered):
+                continue
+            mount = Mount(kind=MountKind.BIND, target=target, is_read_only=parent.is_read_only)
+            mount = self._mount_root(mount, root, root.path)
+            project = mount.project or ProjectMount(path=root.path)
+            yield replace(mount, project=replace(project, is_implied=True))
+
+    def describe(self) -> tuple[MountOutcome, ...]:
+        """Return the outcome for each path, after all services have been resolved."""
+        return tuple(map(self._contents.describe, sorted(self._layout.requested)))
+
+
+def record_roots(tx: Transaction, spec: StackSpec, new_id: Callable[[], str]) -> None:
+    """Create or mark the rows of the volumes and writable host paths that stand for project paths.
+
+    This applies to every deploy, because a rollback may follow the removal of a volume.
+
+    Raises:
+        CallError: A volume with the same name holds other data.
+    """
+    stack = spec.name
+    users = (item for item in spec.services if any(m.project for m in item.task.run.mounts))
+    for storage in (storage for service in users for storage in storage_of(service)):
+        mount, project = storage.mount, storage.mount.project
+        is_bind = mount.kind is MountKind.BIND
+        if project is None or (is_bind and mount.is_read_only):
+            continue
+        path = project.path if is_bind else project.root
+        is_file = project.is_file and project.path == project.root
+        row = tx.named(Volume, storage.name)
+        if row is None:
+            row = Volume(id=VolumeId(new_id()), name=storage.name, driver=BIND if is_bind else "")
+            tx.create(replace(row, stack=stack, project_path=path, is_file=is_file))
+        elif not is_bind and (row.driver or row.driver_options or row.stack not in ("", stack)):
+            raise failed_precondition(
+                f"{display(path)} needs the volume name {row.name!r}, which is used for other "
+                "data; remove that volume, or rename the path"
+            )
+        elif not row.project_path and (row.stack == stack or not is_bind):
+            tx.update(replace(row, stack=stack, project_path=path, is_file=is_file))

@@ -1,0 +1,102 @@
+"""Removes stacks, stopping their services in reverse dependency order."""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Config, Network, Secret, Service, Task
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.stacklabel import labeled_stack
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.resources.core.files import remove_stack_files
+from skep.manager.workloads.resources.core.networks import remove_stack_networks
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+
+def remove(tx: Transaction, stack: Stack) -> None:
+    """Start removing a stack, beginning with the services that nothing depends on.
+
+    `continue_removal` removes the rest.
+
+    Raises:
+        CallError: Another stack or service uses one of the stack's resources.
+    """
+    _remove_all(tx, stack)
+    _hold_back(tx, stack)
+
+
+def _remove_all(tx: Transaction, stack: Stack) -> None:
+    """Remove a whole stack at once. Raise CallError if its resources are used elsewhere."""
+    for service in tx.all(Service):
+        is_run = service.one_off is not None and labeled_stack(service.spec.labels) == stack.name
+        if service.stack_id == stack.id or is_run:
+            mark_removed(tx, service)
+    remove_stack_networks(tx, stack)
+    remove_stack_files(tx, stack)
+    for row in revisions_of(tx, stack):
+        tx.remove(StackRevision, row.id)
+    tx.remove(Stack, stack.id)
+
+
+def _hold_back(tx: Transaction, stack: Stack) -> None:
+    """Defer the removal of services that still have dependents, and of the stack's resources."""
+    names = _find_needed(tx, stack)
+    needed = [
+        service
+        for service in tx.all(Service)
+        if service.stack_id == stack.id and service.name in names
+    ]
+    if not needed:
+        return
+    for service in needed:
+        tx.discard_write(Service, service.id)
+    for old, _ in tuple(tx.rows()):
+        if isinstance(old, Stack | StackRevision | Network | Config | Secret):
+            tx.discard_write(type(old), old.id)
+    tx.update(replace(stack, is_removing=True, removed_by=author_of(tx)))
+
+
+def continue_removal(tx: Transaction, stack: Stack) -> None:
+    """Remove services that are no longer needed, and the stack after its last service."""
+    remaining = [
+        service
+        for service in tx.all(Service)
+        if service.stack_id == stack.id and not service.is_removing
+    ]
+    needed = _find_needed(tx, stack)
+    removable = [service for service in remaining if service.name not in needed]
+    if len(removable) == len(remaining):
+        _remove_all(tx, stack)
+        return
+    for service in removable:
+        mark_removed(tx, service)
+
+
+def _find_needed(view: View, stack: Stack) -> set[str]:
+    """Return the names of the services that tasks of other services may still need."""
+    dependencies: dict[str, list[str]] = {}
+    for dependency in stack.spec.dependencies:
+        dependencies.setdefault(dependency.service, []).append(dependency.on)
+    pending = [name for name in dependencies if _has_live_tasks(view, name)]
+    needed: set[str] = set()
+    while pending:
+        # The dependency may be indirect, through a job that finished long ago.
+        for name in dependencies.pop(pending.pop(), ()):
+            needed.add(name)
+            pending.append(name)
+    return needed
+
+
+def _has_live_tasks(view: View, name: str) -> bool:
+    """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
+    service = view.named(Service, name)
+    tasks = () if service is None else view.tasks_of_service(service.id)
+    return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)
+
+
+def _is_reachable(view: View, task: Task) -> bool:
+    node = None if task.node_id is None else view.get(Node, task.node_id)
+    return node is not None and node.state is not NodeState.DOWN

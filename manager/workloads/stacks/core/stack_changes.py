@@ -1,0 +1,124 @@
+"""Applies the pending change of one service, for both stack updates and stack rollbacks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from skep.domain.base import ServiceId, replace
+from skep.domain.checks.service import ports_collide
+from skep.domain.releases import with_preserved_fields
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import ServiceChange
+from skep.domain.spec.service import NAMESPACE, Port, Protocol, ServiceSpec
+from skep.errors import CallError, Rejected
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import R, Transaction
+from skep.manager.orchestration.services import revisions
+from skep.manager.workloads.resources.core.canary import check_release
+from skep.manager.workloads.resources.core.checks import mark_removed
+
+NewId = Callable[[], str]
+
+
+class StackTransaction(Transaction):
+    """A transaction wrapper that restricts service lookups by name to one stack.
+
+    An update refers to its services by name. While a service does not exist, because it is waiting
+    or was pruned, another stack may create a service with the same name. The two must not be
+    confused.
+    """
+
+    def __init__(self, base: Transaction, stack_id: str) -> None:
+        super().__init__(base, base.now_ns)
+        self.caller = base.caller
+        self._stack_id = stack_id
+
+    def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
+        """Return the row with this name, or None. Services of other stacks are hidden."""
+        row = super().named(kind, name, namespace)
+        return None if isinstance(row, Service) and row.stack_id != self._stack_id else row
+
+
+def apply_change(
+    tx: Transaction,
+    stack: Stack,
+    specs: Mapping[str, ServiceSpec],
+    change: ServiceChange,
+    new_id: NewId,
+) -> str:
+    """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
+    service = tx.named(Service, change.name)
+    if change.is_restarted:
+        if service is not None and not service.is_removing:
+            task = service.spec.task
+            task = replace(task, force_update=task.force_update + 1)
+            revisions.change(tx, service, replace(service.spec, task=task))
+        return ""
+    spec = specs[change.name]
+    if service is not None:
+        spec = with_preserved_fields(spec, service.spec, stack.spec.replicas_kept)
+    elif any(existing.name == spec.name for existing in tx.all(Service)):
+        return "a service with this name already exists outside this stack; choose another name"
+    hand_over_ports(tx, spec, stack.update.removed if stack.update is not None else ())
+    if problem := find_conflict(tx, spec):
+        return problem
+    if service is None:
+        new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
+        revisions.create(tx, new)
+    elif service.is_removing:
+        return "it is being removed"
+    else:
+        return _change_service(tx, service, spec)
+    return ""
+
+
+def _change_service(tx: Transaction, service: Service, spec: ServiceSpec) -> str:
+    """Apply a spec, unless its release has become unsafe since it was submitted."""
+    if spec.canary.is_enabled:
+        trial = Transaction(tx, tx.now_ns)
+        try:
+            check_release(trial, service, revisions.change(trial, service, spec), "spec")
+        except CallError as error:
+            return error.message
+        except Rejected as error:
+            return str(error)
+    revisions.change(tx, service, spec)
+    return ""
+
+
+def hand_over_ports(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
+    """Immediately remove pruned services if `spec` takes over their published ports.
+
+    This happens, for example, when a service is renamed. Other pruned services are removed at the
+    end of the update. If `spec` also takes over their storage, they are removed once it is prepared
+    (see `hand_over`).
+    """
+    published: dict[tuple[int | None, Protocol], list[Port]] = {}
+    for port in spec.ports:
+        if port.published is not None:
+            published.setdefault((port.published, port.protocol), []).append(port)
+    for name in removed if published else ():
+        old = tx.named(Service, name)
+        if old is None or spec.name in old.successors:
+            continue
+        if any(
+            ports_collide(port, held)
+            for held in old.effective_ports
+            for port in published.get((held.published, held.protocol), ())
+        ):
+            mark_removed(tx, old)
+
+
+def find_conflict(view: Transaction, spec: ServiceSpec) -> str:
+    """Return why a spec can no longer be applied, or "" if it can."""
+    leaving = _services_releasing_ports(view, spec)
+    conflict = revisions.published_port_conflict(view, spec, leaving) or revisions.missing_network(
+        view, spec
+    )
+    return revisions.missing_file(view, spec) if conflict is None else conflict[1]
+
+
+def _services_releasing_ports(view: View, spec: ServiceSpec) -> list[str]:
+    """Return the names of the services that are releasing their ports for a spec to take over."""
+    return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]

@@ -1,0 +1,313 @@
+"""Drives stack updates, deciding when each service changes.
+
+A deploy first writes the new specs of all services, so that they are validated together.
+`hold_back` then reverts the services that must wait for a dependency. The leader calls `advance`
+whenever one of the stack's services changes. It applies each service's new spec once its
+dependencies are met (see `dependencies`), and completes the update. Failures are handled in
+`stack_rollback`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from skep.domain.base import replace
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.revisions import is_same_release
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import failed_images, revisions
+from skep.manager.orchestration.services.canary_status import revision_to_restore
+from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.resources.core.files import collect_files
+from skep.manager.workloads.resources.core.networks import prune_networks
+from skep.manager.workloads.resources.core.stack_revisions import record_failure
+from skep.manager.workloads.stacks.core import partial_rollback
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.release_watch import start_watch
+from skep.manager.workloads.stacks.core.renames import hand_over, has_never_started, settle_owners
+from skep.manager.workloads.stacks.core.stack_changes import NewId, apply_change, hand_over_ports
+from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
+
+# Maximum number of services updated per step, because a step blocks the leader. The step's own
+# write triggers the next step.
+RELEASES_LIMIT = 25
+
+
+def start_update(
+    tx: Transaction,
+    stack: Stack,
+    before: Mapping[str, int | None],
+    removed: Iterable[str],
+    request: DeployStackRequest,
+) -> StackUpdate:
+    """Build the update for a deploy, including any unfinished changes from the previous update.
+
+    `before` maps each changed service to its previous revision, or to None if it is new.
+    """
+    old, removed = stack.update, tuple(removed)
+    is_unfinished = old is not None and old.state in (UpdateState.UPDATING, UpdateState.PAUSED)
+    earlier = {
+        change.name: change
+        for change in (old.services if old is not None and is_unfinished else ())
+        if tx.named(Service, change.name) is not None or change.is_waiting
+    }
+    is_same = old is not None and old.revision == stack.revision
+    counts = _find_previous_counts(tx, earlier)
+    changes = [
+        ServiceChange(
+            name=name,
+            before=earlier[name].before if name in earlier else revision,
+            replicas_before=counts.get(name),
+            is_waiting=False,
+            since_ns=tx.now_ns,
+        )
+        for name, revision in before.items()
+    ]
+    changes += [
+        replace(change, is_waiting=change.is_waiting and is_same, ignores_budget=False)
+        for name, change in earlier.items()
+        if name not in before and (is_same or tx.named(Service, name) is not None)
+    ]
+    changes += _restarts(tx, stack, before)
+    writers = partial_rollback.started_writers(tx, stack, removed)
+    return StackUpdate(
+        state=UpdateState.UPDATING,
+        revision=stack.revision,
+        base_revision=stack.complete_revision or None,
+        services=tuple(changes),
+        removed=removed,
+        removed_writers=writers,
+        started_at_ns=tx.now_ns,
+        keep_on_failure=request.keep_on_failure,
+        prune=request.prune,
+        message="update in progress",
+        author=author_of(tx),
+        restorable=_find_restorable(tx, stack, removed, writers),
+    )
+
+
+def _find_previous_counts(
+    tx: Transaction, earlier: Mapping[str, ServiceChange]
+) -> dict[str, int | None]:
+    """Return the counts of services before a deploy, or an `earlier` one, only scaled them."""
+    counts: dict[str, int | None] = {}
+    for old, new in tx.rows():
+        if isinstance(old, Service) and isinstance(new, Service):
+            change = earlier.get(old.name)
+            if change is not None and change.replicas_before is not None:
+                counts[old.name] = change.replicas_before
+            elif old.revision == new.revision and old.spec.replicas != new.spec.replicas:
+                base = tx.get(Revision, revision_id(old.id, change.before or 0)) if change else None
+                is_released = base is not None and base.number != old.revision
+                counts[old.name] = (base if base and is_released else old).spec.replicas
+    return counts
+
+
+def _find_restorable(
+    view: View, stack: Stack, removed: Iterable[str], writers: Iterable[ServiceSpec]
+) -> tuple[str, ...]:
+    """Return the removed services that a rollback may restore.
+
+    Only specs that have already run are eligible. This must be decided now, because a service's
+    revisions are deleted with it.
+    """
+    base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
+    specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
+
+    def has_run(service: Service, spec: ServiceSpec) -> bool:
+        if revisions.has_run(view, service, spec):
+            return True
+        if base is None or spec not in base.spec.services:
+            return False
+        # A service keeps only its latest revisions, which may no longer include the stack's. Even
+        # Skep 0.2.0 authorized all specs of a deploy except jobs, and this deploy has completed.
+        is_history_whole = len(tuple(view.revisions_of(service.id))) == service.revision
+        return base.is_checked or not (spec.mode.is_job or is_history_whole)
+
+    services = filter(None, (view.named(Service, name) for name in removed if name in specs))
+    return tuple(service.name for service in services if has_run(service, specs[service.name]))
+
+
+def _restarts(
+    tx: Transaction, stack: Stack, before: Mapping[str, int | None]
+) -> list[ServiceChange]:
+    """Return changes for the services that must restart after a dependency is updated."""
+    restarts: dict[str, ServiceChange] = {}
+    for dependency in stack.spec.dependencies:
+        service = tx.named(Service, dependency.service)
+        if not dependency.is_restarted or service is None or dependency.service in before:
+            continue
+        if service.is_stopped:
+            continue
+        number = before.get(dependency.on)
+        on = tx.named(Service, dependency.on)
+        row = None if on is None else tx.get(Revision, revision_id(on.id, number or 0))
+        if on is not None and row is not None and revisions.needs_new_tasks(row.spec, on.spec):
+            restarts[dependency.service] = ServiceChange(
+                name=dependency.service, before=revision_to_restore(service), is_restarted=True
+            )
+    return list(restarts.values())
+
+
+def restart_dependents(tx: Transaction, old: Service) -> None:
+    """Schedule restarts for an updated service's dependents, where configured.
+
+    This covers updates made outside a stack deploy. `old` is the service before its update.
+    """
+    stack = None if old.stack_id is None else tx.get(Stack, old.stack_id)
+    if stack is None or stack.is_removing:
+        return
+    restarts = _restarts(tx, stack, {old.name: old.revision})
+    if not restarts:
+        return
+    update = stack.update
+    if update is None or update.state is not UpdateState.UPDATING:
+        update = StackUpdate(
+            state=UpdateState.UPDATING,
+            revision=stack.revision,
+            base_revision=stack.complete_revision or None,
+            started_at_ns=tx.now_ns,
+            keep_on_failure=True,
+            message="update in progress",
+            author=author_of(tx),
+        )
+    first = ServiceChange(
+        name=old.name, before=revision_to_restore(old), is_waiting=False, since_ns=tx.now_ns
+    )
+    names = {change.name for change in (first, *restarts)}
+    other_changes = tuple(change for change in update.services if change.name not in names)
+    update = replace(update, services=(*other_changes, first, *restarts))
+    tx.update(replace(stack, update=update))
+
+
+def hold_back(tx: Transaction, stack: Stack) -> Stack:
+    """Revert a deploy's writes to the services that must wait for their dependencies."""
+    update = stack.update
+    if update is None or update.state is not UpdateState.UPDATING:
+        return stack
+    old = {
+        after.name: before.spec if isinstance(before, Service) else None
+        for before, after in tx.rows()
+        if isinstance(after, Service)
+    }
+    changes = {change.name: change for change in update.services}
+    checker = DependencyChecker(tx, stack, update, tx.now_ns)
+    # Services that depend on a waiting service must wait too.
+    while waiting := [
+        replace(change, is_waiting=True, message=reason)
+        for change in changes.values()
+        if not change.is_waiting
+        and change.name in old
+        and change.name in checker.specs
+        and (reason := checker.wait_reason(change, old[change.name]))
+    ]:
+        for change in waiting:
+            service = tx.named(Service, change.name)
+            assert service is not None, change
+            tx.discard_write(Service, service.id)
+            tx.discard_write(Revision, revision_id(service.id, service.revision))
+            changes[change.name] = change
+        update = replace(update, services=tuple(changes.values()))
+        checker = DependencyChecker(tx, stack, update, tx.now_ns)
+    # The stable revision of a canary may need the pruned services until the promotion.
+    has_canary = any((row := tx.named(Service, name)) and row.canary for name in changes)
+    if update is stack.update and not has_canary:
+        return stack
+    # Pruned services keep their ports until the services that take them over can start.
+    for name in update.removed:
+        pruned = tx.named(Service, name)
+        # The successor of a reverted rename must stay removed, or it would start now.
+        if pruned is not None and not (pruned.is_removing and has_never_started(tx, pruned)):
+            tx.discard_write(Service, pruned.id)
+            if pruned.successors:
+                tx.update(replace(pruned, is_removing=False))
+    for change in changes.values():
+        if not change.is_waiting and change.name in checker.specs:
+            hand_over_ports(tx, checker.specs[change.name], update.removed)
+    stack = replace(stack, update=update)
+    tx.update(stack)
+    return stack
+
+
+def advance(tx: Transaction, stack_id: str, new_id: NewId) -> int | None:
+    """Advance a stack's update, and return the time at which to check it again."""
+    stack = tx.get(Stack, stack_id)
+    if stack is None or stack.is_removing or stack.update is None:
+        return None
+    if not stack.update.state.is_active:
+        return None
+    if stack.update.state is UpdateState.UPDATING:
+        return _continue_update(tx, stack, stack.update, new_id)
+    return continue_rollback(tx, stack, stack.update, new_id)
+
+
+def _continue_update(
+    tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
+) -> int | None:
+    checker = DependencyChecker(tx, stack, update, tx.now_ns)
+    if failure := checker.failure():
+        fail_update(tx, stack, update, *failure)
+        return None
+    changes: list[ServiceChange] = []
+    released = 0
+    for change in update.services:
+        if change.is_waiting and released < RELEASES_LIMIT:
+            current = tx.named(Service, change.name)
+            reason = checker.wait_reason(change, None if current is None else current.spec)
+            change = replace(change, message=reason)
+            if not reason:
+                if problem := apply_change(tx, stack, checker.specs, change, new_id):
+                    fail_update(tx, stack, update, change.name, problem)
+                    return None
+                if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
+                    revisions.ignore_budget(tx, row)
+                change = replace(change, is_waiting=False, since_ns=tx.now_ns)
+                checker.invalidate(change.name)
+                released += 1
+        changes.append(change)
+    changed = replace(update, services=tuple(changes))
+    hand_over(tx, changed)
+    if all(map(checker.is_done, changes)):
+        complete(tx, replace(stack, update=changed))
+        return None
+    # A service that was just released may unblock a dependent service in the next step.
+    awaiting = checker.find_awaiting_promotion(changes) if changed == update else ()
+    changed = replace(changed, awaiting_promotion=awaiting)
+    if changed != update:
+        tx.update(replace(stack, update=changed))
+    return checker.next_deadline_at_ns(changes)
+
+
+def complete(tx: Transaction, stack: Stack) -> None:
+    """Complete an update once all services are healthy, and remove the pruned resources."""
+    update = stack.update
+    assert update is not None, stack
+    for name in update.removed:
+        service = tx.named(Service, name)
+        if service is not None and service.stack_id == stack.id:
+            mark_removed(tx, service)
+    update = replace(
+        update,
+        state=UpdateState.COMPLETED,
+        finished_at_ns=tx.now_ns,
+        message="completed",
+        awaiting_promotion=(),
+    )
+    if stack.complete_revision != stack.revision:
+        record_failure(tx, stack, "")  # An earlier attempt may have failed.
+    watch = start_watch(tx, stack, update)
+    stack = replace(stack, update=update, complete_revision=stack.revision, watch=watch)
+    tx.update(stack)
+    if update.prune:
+        prune_networks(tx, stack, stack.spec)
+    rows = ((spec, tx.named(Service, spec.name)) for spec in stack.spec.services)
+    running = (spec for spec, row in rows if row and is_same_release(row.spec, spec))
+    failed_images.clear_failed(tx, stack.name, running)
+    collect_files(tx, stack)
+    settle_owners(tx, stack)

@@ -1,0 +1,400 @@
+"""What relative mounts become, from the files on disk to the stored spec."""
+
+from __future__ import annotations
+
+import os
+import random
+import stat
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from skep import stackfile
+from skep.client.adapters.stackfiles import Sources, load, read
+from skep.domain import bundles
+from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
+from skep.domain.messages.control import DeployStackRequest, DeployStackResponse
+from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
+from skep.domain.options.docker import service_from_docker, service_to_swarm_view
+from skep.domain.options.option import with_value
+from skep.domain.partial_deploy import select_services
+from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED, part_name, volume_name
+from skep.domain.rows.objects import Config, Secret, Volume, VolumeLocation
+from skep.domain.spec.preview import PreviewSpec
+from skep.domain.spec.service import StackSpec
+from skep.domain.spec.storage import (
+    ConfigSpec,
+    FileReference,
+    Mount,
+    MountKind,
+    ProjectMount,
+    SecretSpec,
+    content_of,
+)
+from skep.errors import CallError, Rejected
+from skep.manager.api.control.core.services import update_service
+from skep.manager.api.control.core.stacks import deploy_stack
+from skep.manager.workloads.authorization.core.previews.boundary import can_write
+from skep.manager.workloads.resources.core import content_history
+from skep.manager.workloads.resources.core.files import create_config, create_secret
+from skep.stackfile import ReadOptions, StackText, stack_values
+from skep.ui.uploads import scan_uploads
+from skep.worker.engine.docker.core.project import as_read_only
+from tests.unit.manager.api.control.deployers import World, deployment, spec, update_request
+from tests.unit.manager.build import node
+
+
+def parse(directory: Path, *volumes: str, name: str = "app", keys: str = "") -> StackSpec:
+    directory.mkdir(exist_ok=True)
+    file = directory / "compose.yaml"
+    service = f"{{image: a, volumes: {list(volumes)}, {keys}}}"
+    file.write_text(f"x-engine: docker\nservices: {{web: {service}}}")
+    sources = Sources([str(file)], name)
+    return read(*load(sources, lambda _: None), sources).spec
+
+
+def deploy(world: World, spec: StackSpec, **fields: Any) -> DeployStackResponse:
+    paths = []
+    for local in spec.local_paths:
+        names = []
+        for number, data in enumerate(bundles.split(local.bundle)):
+            part = SecretSpec(name=part_name(spec.name, local.path, number), data=data)
+            create = CreateSecretRequest(
+                request_id="r", spec=part, stack=spec.name, is_versioned=True
+            )
+            names.append(world.transact(lambda tx, r=create: world.call(create_secret, tx, r)).name)
+        paths.append(replace(local, bundle=b"", parts=tuple(names)))
+    spec = replace(spec, local_paths=tuple(paths))
+    request = DeployStackRequest(request_id="r", spec=spec, **fields)
+    response: DeployStackResponse = world.transact(lambda tx: world.call(deploy_stack, tx, request))
+    return response
+
+
+def mounts(response: DeployStackResponse) -> tuple[Mount, ...]:
+    return response.stack.spec.services[0].task.run.mounts
+
+
+def unpack(world: World, mount: Mount) -> list[bundles.Entry]:
+    assert mount.project is not None
+    uses = mount.project.subpath_content or mount.project.content
+    rows = (world.tables.get(Secret, use.id) for use in uses)
+    return bundles.unpack(b"".join(row.spec.data for row in rows if row))
+
+
+def place(world: World, name: str) -> None:
+    """Record that a node has a volume."""
+    locations = (VolumeLocation(node_id=NodeId("n1"), service_name="app_web", slot=1),)
+    world.transact(lambda tx: tx.update(replace(tx.named(Volume, name), locations=locations)))
+
+
+def test_read_only_file_is_a_secret_and_only_a_change_updates_the_service(tmp_path: Path) -> None:
+    world, spec = World(), "./app.ini:/app.ini:ro"
+    (tmp_path / "app.ini").write_text("one")
+    first = deploy(world, parse(tmp_path, spec))
+    assert [mount.kind for mount in mounts(first)] == [MountKind.TMPFS]
+    assert first.stack.spec.services[0].task.run.configs == ()
+    assert deploy(world, parse(tmp_path, spec)).unchanged == ("app_web",)
+    (tmp_path / "app.ini").chmod(0o755)
+    assert deploy(world, parse(tmp_path, spec)).updated == ("app_web",)
+
+
+def test_content_that_cannot_be_shipped_is_rejected(tmp_path: Path) -> None:
+    (tmp_path / "large").touch()
+    os.truncate(tmp_path / "large", bundles.CONTENT_LIMIT_BYTES + 1)
+    os.mkfifo(tmp_path / "fifo")
+    problems = {"missing": "does not exist", "large": "32 MiB", "fifo": "not a regular file"}
+    for name, problem in problems.items():
+        with pytest.raises(CallError, match=problem):
+            deploy(World(), parse(tmp_path, f"./{name}:/x:ro"))
+
+
+def test_link_out_of_the_project_is_not_shipped(tmp_path: Path) -> None:
+    (tmp_path / "private").write_text("key")
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project/link").symlink_to("../private")
+    (local,) = parse(tmp_path / "project", "./link:/x:ro").local_paths
+    assert (local.state.value, local.bundle, local.digest) == ("outside", b"", b"")
+
+
+def test_volume_stays_when_its_parent_is_mounted_from_another_checkout(tmp_path: Path) -> None:
+    world = World()
+    (logs,) = mounts(deploy(world, parse(tmp_path / "a", "./data/logs:/logs")))
+    parent, nested = mounts(deploy(world, parse(tmp_path / "b", "./data:/data")))
+    assert (nested.source, nested.target) == (logs.source, "/data/logs")
+    assert parent.kind is MountKind.VOLUME
+    assert parent.source != logs.source
+
+
+def test_bind_mount_from_before_the_upgrade_is_unchanged(tmp_path: Path) -> None:
+    world, old = World(), parse(tmp_path / "a", "/home/anna/app/data:/data")
+    deploy(world, old)
+    response = deploy(world, parse(tmp_path / "b", "./data:/data"))
+    assert response.unchanged == ("app_web",)
+    assert mounts(response) == old.services[0].task.run.mounts
+
+
+def test_private_empty_and_similarly_named_files_are_shipped_separately(tmp_path: Path) -> None:
+    (tmp_path / "conf").mkdir()
+    files = {"conf/init.sh": b"one", "conf-init.sh": b"two", "empty": b""}
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    (tmp_path / "conf/init.sh").chmod(0o700)
+    volumes = (f"./{name}:/{number}:ro" for number, name in enumerate((*files, "conf/init.sh")))
+    world = World()
+    response = deploy(world, parse(tmp_path, *volumes, f"{tmp_path}/empty:/absolute:ro"))
+    *copies, absolute = mounts(response)
+    entries = [entry for mount in copies for entry in as_read_only(unpack(world, mount))]
+    assert [(entry.data, stat.S_IMODE(entry.mode)) for entry in entries] == [
+        (b"one", 0o755),
+        (b"two", 0o644),
+        (b"", 0o644),
+        (b"one", 0o755),
+    ]
+    assert len(world.tables.all(Secret)) == len(files)
+    assert not world.tables.all(Config)
+    assert (absolute.kind, absolute.project) == (MountKind.BIND, None)
+    values: Any = stack_values(response.stack.spec)
+    assert values["services"]["web"]["volumes"][0]["source"] == "./conf/init.sh"
+
+
+def test_file_mounted_later_below_a_volume_brings_its_content(tmp_path: Path) -> None:
+    world, volumes = World(), ("./data:/data", "./data/app.ini:/app.ini:ro")
+    (first,) = mounts(deploy(world, parse(tmp_path, volumes[0])))
+    place(world, first.source)
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/app.ini").write_text("one")
+    _, file = mounts(deploy(world, parse(tmp_path, *volumes)))
+    assert (file.source, file.subpath) == (first.source, "app.ini")
+    assert [entry.data for entry in unpack(world, file)] == [b"one"]
+
+    (tmp_path / "data/app.ini").write_text("two")
+    response = deploy(world, parse(tmp_path, *volumes))
+    assert response.unchanged == ("app_web",)
+    assert "not deployed" in response.mounts[1].warning
+
+
+@pytest.mark.parametrize("checkout", ["missing", "empty", "different"])
+def test_other_checkout_does_not_change_a_seeded_volume(tmp_path: Path, checkout: str) -> None:
+    world = World()
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/seed").write_text("one")
+    place(world, mounts(deploy(world, parse(tmp_path, "./data:/data")))[0].source)
+    if checkout != "missing":
+        (tmp_path / "other/data").mkdir(parents=True)
+    if checkout == "different":
+        (tmp_path / "other/data/seed").write_text("two")
+    response = deploy(world, parse(tmp_path / "other", "./data:/data"))
+    assert response.unchanged == ("app_web",)
+    assert bool(response.mounts[0].warning) is (checkout == "different")
+
+
+def test_content_that_does_not_reach_a_kept_volume_gets_a_warning(tmp_path: Path) -> None:
+    name = volume_name("app", "app.ini")
+    row = Volume(id=VolumeId("v"), name=name, stack="app", project_path="app.ini", is_file=True)
+    world = World()
+    world.transact(lambda tx: tx.create(row))
+    place(world, name)
+    (tmp_path / "app.ini").write_text("edited after the stack was removed")
+    (outcome,) = deploy(world, parse(tmp_path, "./app.ini:/app.ini")).mounts
+    assert "not deployed" in outcome.warning
+
+
+def test_seed_of_a_removed_volume_does_not_return(tmp_path: Path) -> None:
+    world = World()
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/seed").write_text("one")
+    (mount,) = mounts(deploy(world, parse(tmp_path, "./data:/data")))
+    deploy(world, parse(tmp_path))
+    world.transact(lambda tx: tx.remove(Volume, tx.named(Volume, mount.source).id))
+    assert content_of(mounts(deploy(world, parse(tmp_path / "other", "./data:/data")))) == ()
+
+
+def test_copy_made_writable_elsewhere_is_the_seed_and_a_rollback_restores_it(
+    tmp_path: Path,
+) -> None:
+    world = World()
+    (tmp_path / "app.ini").write_text("one")
+    first = deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))
+    (volume,) = mounts(deploy(world, parse(tmp_path / "other", "./app.ini:/app.ini")))
+    assert (volume.kind, volume.subpath) == (MountKind.VOLUME, "app.ini")
+    assert [entry.data for entry in unpack(world, volume)] == [b"one"]
+
+    deploy(world, first.stack.spec, is_rollback=True)
+    assert mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))) == mounts(first)
+    # The volume's data is still there for the next release that writes.
+    assert mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini")))[0].source == volume.source
+    (read_only,) = mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro")))
+    assert (read_only.kind, read_only.source) == (MountKind.VOLUME, volume.source)
+
+
+def test_preview_from_before_the_upgrade_keeps_its_volume(tmp_path: Path) -> None:
+    world = World()
+    fields = {"preview": PreviewSpec(stack="app", name="pr"), "lifetime_ns": 3600 * SECOND_NS}
+    (old,) = mounts(deploy(world, parse(tmp_path, "/ci/1/data:/data", name="app-pr"), **fields))
+    (new,) = mounts(deploy(world, parse(tmp_path, "./data:/data", name="app-pr"), **fields))
+    assert (new.kind, new.source, new.subpath) == (MountKind.VOLUME, old.source, "")
+
+
+def test_steps_from_before_the_upgrade_do_not_run_again(tmp_path: Path) -> None:
+    world, keys = World(), "pre_start: [{command: migrate}]"
+    deploy(world, parse(tmp_path, f"{tmp_path}/data:/data", keys=keys))
+    world.complete("app")
+    response = deploy(world, parse(tmp_path, "./data:/data", keys=keys))
+    assert sorted(response.unchanged) == ["app_web", "app_web-pre-start-1"]
+    changed = deploy(world, parse(tmp_path, "./data:/data", keys=f"{keys}, ports: ['80:80']"))
+    assert "app_web-pre-start-1" in changed.updated
+
+
+def test_old_revisions_keep_a_limited_amount_of_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(content_history, "HISTORY_LIMIT_BYTES", 3500)
+    world, specs = World(), []
+    for number in range(6):
+        (tmp_path / "site").write_bytes(random.Random(number).randbytes(1000))
+        specs.append(deploy(world, parse(tmp_path, "./site:/site:ro")).stack.spec)
+        if number:
+            world.settle_update("app_web")
+        world.complete("app")
+    assert len(world.tables.all(Secret)) == 3
+    with pytest.raises(Rejected, match="in this revision is no longer stored"):
+        deploy(world, specs[2], is_rollback=True)
+    deploy(world, specs[3], is_rollback=True)
+
+
+@pytest.mark.parametrize(
+    ("support", "volume", "is_accepted"),
+    [
+        (None, "./file:/x:ro", False),
+        (None, "./missing:/x", False),
+        (UNPRIVILEGED, "./file:/x:ro", True),
+        (UNPRIVILEGED, "./missing:/x", True),
+        (UNPRIVILEGED, "./empty:/x", True),
+        (UNPRIVILEGED, "./file:/x", False),
+        ("supported", "./file:/x", True),
+    ],
+)
+def test_mount_that_no_node_can_provide_is_rejected(
+    tmp_path: Path, support: str | None, volume: str, is_accepted: bool
+) -> None:
+    world, row = World(), node()
+    attributes = () if support is None else ((PROJECT_ATTRIBUTE, support),)
+    description = replace(row.description, engines=("docker",), attributes=attributes)
+    world.transact(lambda tx: tx.create(replace(row, description=description)))
+    (tmp_path / "file").write_text("one")
+    (tmp_path / "empty").mkdir()
+    with nullcontext() if is_accepted else pytest.raises(CallError, match="no node can provide"):
+        deploy(world, parse(tmp_path, volume))
+
+
+def test_docker_api_update_keeps_project_mounts(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("one")
+    (tmp_path / "b").write_text("two")
+    (spec,) = deploy(World(), parse(tmp_path, "./a:/a:ro", "./b:/b", "./c:/c")).stack.spec.services
+    body = service_to_swarm_view(spec)
+    body["TaskTemplate"]["ContainerSpec"]["Mounts"].append({"Type": "tmpfs", "Target": "/tmp"})
+    assert service_from_docker(body, spec).task.run.mounts[:3] == spec.task.run.mounts
+
+
+def test_deployer_cannot_reach_other_data_through_a_project_mount(tmp_path: Path) -> None:
+    world = World()
+    (tmp_path / "key").write_text("secret")
+    theirs = deploy(world, parse(tmp_path, "./key:/key:ro", "./data:/data", name="bank"))
+    copy, volume = mounts(theirs)
+    world.transact(lambda tx: tx.create(Volume(id=VolumeId("v"), name="unowned")))
+    for mount in (copy, volume, replace(volume, source="unowned")):
+        forged = spec("shop_web", mounts=(mount,))
+        world.expect_denied(update_service, update_request(forged))
+        with pytest.raises(CallError):
+            world.as_user(deploy_stack, deployment("shop", forged))
+
+    # A path below an admin's bind mount may be a link that a task has created.
+    deploy(world, parse(tmp_path, "/srv/shop/data:/data", name="shop"))
+    below = parse(tmp_path, "./data:/data", "./data/link:/host", name="shop")
+    world.expect_denied(deploy_stack, DeployStackRequest(request_id="r", spec=below))
+
+
+def test_read_only_project_volume_counts_as_written() -> None:
+    mount = Mount(
+        kind=MountKind.VOLUME, source="a", target="/a", is_read_only=True, is_no_copy=True
+    )
+    assert not can_write(mount)
+    assert can_write(replace(mount, project=ProjectMount(path="a", root="a")))
+
+
+def test_included_and_extended_files_mount_from_their_own_directory(tmp_path: Path) -> None:
+    service = "{image: a, volumes: ['./conf:/conf:ro', './data:/data']}"
+    for name in ("included", "base"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "conf").write_text(name)
+        (tmp_path / name / "compose.yaml").write_text(f"services: {{{name}: {service}}}")
+    (tmp_path / "compose.yaml").write_text(
+        "x-engine: docker\ninclude: [included/compose.yaml]\n"
+        "services: {web: {extends: {file: base/compose.yaml, service: base}}}"
+    )
+    world, sources = World(), Sources([str(tmp_path / "compose.yaml")], "app")
+    response = deploy(world, read(*load(sources, lambda _: None), sources).spec)
+    found = {
+        unpack(world, conf)[0].data: data.source
+        for conf, data in (service.task.run.mounts for service in response.stack.spec.services)
+    }
+    assert found == {
+        name.encode(): volume_name("app", f"{name}/data") for name in ("included", "base")
+    }
+
+
+def test_single_file_config_from_before_the_upgrade_stays_until_it_changes(tmp_path: Path) -> None:
+    world, data = World(), ConfigSpec(name="app_app.ini", data=b"one")
+    create = CreateConfigRequest(request_id="r", spec=data, stack="app", is_versioned=True)
+    world.transact(lambda tx: world.call(create_config, tx, create))
+    old = parse(tmp_path)
+    uses = (FileReference(name=data.name, target="/app.ini"),)
+    deploy(world, replace(old, services=(with_value(old.services[0], "task.run.configs", uses),)))
+    (tmp_path / "app.ini").write_text("one")
+    assert deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro")).unchanged == ("app_web",)
+    (tmp_path / "app.ini").write_text("two")
+    response = deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))
+    assert response.stack.spec.services[0].task.run.configs == ()
+    assert [entry.data for entry in unpack(world, mounts(response)[0])] == [b"two"]
+
+
+def test_old_bind_mount_stays_if_its_host_path_is_also_mounted_directly(tmp_path: Path) -> None:
+    world, direct = World(), "/srv/app/data:/backup:ro"
+    deploy(world, parse(tmp_path, "/srv/app/data:/data", direct))
+    assert deploy(world, parse(tmp_path, "./data:/data", direct)).unchanged == ("app_web",)
+
+
+def test_web_ui_ships_uploads_and_keeps_what_is_not_uploaded_again() -> None:
+    text = "x-engine: docker\nservices: {web: {image: a, volumes: ['./site:/site:ro', './d:/d']}}"
+
+    def upload(files: dict[str, bytes]) -> StackSpec:
+        scan = partial(scan_uploads, files)
+        options = ReadOptions({}, name="app", directory="/uploads", scan=scan)
+        return stackfile.read([StackText("compose.yaml", text)], options).spec
+
+    world = World()
+    with pytest.raises(CallError, match="was not uploaded"):
+        deploy(world, upload({}))
+    site, _ = mounts(deploy(world, upload({"site/a/b": b"one", "site/a-b": b"two"})))
+    assert [entry.path for entry in unpack(world, site)] == [b"", b"a", b"a/b", b"a-b"]
+    assert deploy(world, upload({})).unchanged == ("app_web",)
+
+
+@pytest.mark.parametrize("path", ["data", "data/logs"])
+def test_partial_deploy_does_not_split_a_bind_mount_from_before_the_upgrade(
+    tmp_path: Path, path: str
+) -> None:
+    world, old = World(), parse(tmp_path / "a", "/home/anna/app/data:/data")
+    deploy(world, old)
+    world.complete("app")
+    keys = f"}}, new: {{image: a, volumes: ['./{path}:/x']"
+    whole = parse(tmp_path / "b", "./data:/data", keys=keys)
+    with pytest.raises(CallError, match="may be the bind mount /home/anna/app/data of app_web"):
+        deploy(world, select_services(whole, ["new"]), is_partial=True)
+    assert deploy(world, whole).unchanged == ("app_web",)
+    for name in ("new", "web"):
+        response = deploy(world, select_services(whole, [name]), is_partial=True)
+        assert response.unchanged == (f"app_{name}",)

@@ -1,0 +1,519 @@
+"""Proxying between a client and a task's node on a simulated network, with access checks."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, cast
+
+import pytest
+
+from skep.api import codec
+from skep.client import connect
+from skep.client.errors import (
+    ClientError,
+    FailedPrecondition,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
+from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, pairs, replace
+from skep.domain.messages.execution import (
+    EXEC_FORMAT,
+    ExecHeader,
+    ExecMessage,
+    ExecOutput,
+    ExecSpec,
+    ExecStreamRequest,
+    ExecWorkerMessage,
+    ReleasePackage,
+    TaskAction,
+    TaskJob,
+    TerminalSize,
+    UpgradeRequest,
+    VolumeAction,
+    VolumeJob,
+)
+from skep.domain.messages.logs import LogStream
+from skep.domain.messages.session import LeaderMessage
+from skep.domain.rows.nodes import TASK_STREAMS_ATTRIBUTE, Node
+from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
+from skep.domain.rows.reboots import Reboot, RebootNodesRequest, RebootTarget
+from skep.domain.rows.states import TaskState
+from skep.errors import CallError, Code, Rejected
+from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.cluster.nodeproxy import exec as programs
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.forward import ForwardProxy
+from skep.manager.cluster.nodeproxy.task_ops import TaskOperations
+from skep.manager.cluster.nodeproxy.upgrades import UpgradeProxy
+from skep.manager.cluster.nodeproxy.volumes import VolumeOperations
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
+from skep.manager.operations.reboots.core.api import reboot_nodes
+from skep.manager.workloads.authorization.core.audit import discard
+from skep.runtime.env import Env
+from skep.runtime.env import Service as Served
+from skep.worker.requests.exec import ExecRunner, OperationHandlers
+from tests.sim.environment.world import World, simulate
+from tests.unit.manager.build import node, service, task
+from tests.unit.manager.fake_raft import FakeRaft
+from tests.unit.worker.fakes import FakeEngine, FakeMachine
+
+CLUSTER = ClusterId("c1")
+M1, M2 = "127.0.0.1:7000", "127.0.0.2:7000"
+SEEDS = range(4)
+
+
+class Echo:
+    """A fake process that echoes its input and exits at the end of it."""
+
+    def __init__(self, exit_code: int = 3) -> None:
+        self._exit_code = exit_code
+        self._outputs: asyncio.Queue[ExecOutput] = asyncio.Queue()
+        self.sizes: list[TerminalSize] = []
+        self.is_closed = False
+
+    async def send(self, data: bytes) -> None:
+        await self._outputs.put(ExecOutput(stream=LogStream.STDERR, data=data))
+
+    async def end_input(self) -> None:
+        await self._outputs.put(ExecOutput(exit_code=self._exit_code))
+
+    async def resize(self, size: TerminalSize) -> None:
+        self.sizes.append(size)
+
+    async def receive(self) -> ExecOutput:
+        return await self._outputs.get()
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class Installation(Echo):
+    """A fake installation that exits after receiving the whole package."""
+
+    def __init__(self, package: ReleasePackage) -> None:
+        super().__init__()
+        self._outputs.put_nowait(ExecOutput())
+        self.package = package
+        self.data = b""
+
+    async def send(self, data: bytes) -> None:
+        self.data += data
+
+    async def end_input(self) -> None:
+        await self._outputs.put(ExecOutput(exit_code=0))
+
+
+class Engine(FakeEngine):
+    """An engine that can only run `echo`."""
+
+    def __init__(self, env: Env) -> None:
+        super().__init__(FakeMachine(), env)
+        self.echoes: list[Echo] = []
+
+    async def exec(self, task_id: TaskId, spec: ExecSpec) -> Echo:
+        if spec.argv != ("echo",):
+            raise Rejected(f"{spec.argv[0]} can't be run")
+        self.echoes.append(Echo())
+        return self.echoes[-1]
+
+
+class Harness:
+    """Managers m1 (the leader) and m2, and a worker w1 with a running and a completed task."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.execs: list[ExecProxy] = []
+        self.volumes: list[VolumeOperations] = []
+        self.requests: list[ExecStreamRequest] = []
+        self.drops_requests = False
+        self.env = world.node("client").boot()
+        self.worker = world.node("w1").boot()
+        self.engine = Engine(self.worker)
+        self.installations: list[Installation] = []
+        self.runner = ExecRunner(
+            self.worker,
+            CLUSTER,
+            NodeId("w1"),
+            {"process": self.engine},
+            OperationHandlers(self.install, self.start_volume_operation, self.start_operation),
+        )
+        self.jobs: list[VolumeJob] = []
+        self.task_jobs: list[TaskJob] = []
+
+    async def start_volume_operation(self, job: VolumeJob) -> Echo:
+        self.jobs.append(job)
+        echo = Echo(exit_code=0)
+        if job.action is VolumeAction.DELETE:
+            await echo.end_input()
+        self.engine.echoes.append(echo)
+        return echo
+
+    async def start_operation(self, job: TaskJob) -> Echo:
+        self.task_jobs.append(job)
+        self.engine.echoes.append(Echo(exit_code=0))
+        if job.action is TaskAction.CONNECT:
+            await self.engine.echoes[-1].send(b"")
+        return self.engine.echoes[-1]
+
+    async def install(self, package: ReleasePackage) -> Installation:
+        if package.release == "0":
+            raise Rejected("there is no dpkg")
+        self.installations.append(Installation(package))
+        return self.installations[-1]
+
+    def session_of(self, node_id: NodeId) -> SessionId | None:
+        return SessionId("s1") if node_id == "w1" else None
+
+    def send(self, node_id: NodeId, message: LeaderMessage) -> None:
+        assert message.exec is not None
+        self.requests.append(message.exec)
+        if not self.drops_requests:
+            self.runner.start(M1, message.exec)
+
+    async def start(self) -> None:
+        for number, address in enumerate((M1, M2), 1):
+            env = self.world.node(f"m{number}").boot()
+            store = Store(env)
+            FakeRaft(store)
+            await store.update(_create_rows)
+            leader = LeaderClient(env)
+            leader.address = M1
+            if address == M1:
+                leader.is_leader, leader.dispatcher = True, cast(Any, self)
+            execs = ExecProxy(env, store, leader, CLUSTER)
+            upgrades = UpgradeProxy(env, store, execs, discard)
+            volumes = VolumeOperations(env, store, execs, discard)
+            streams = {
+                **execs.streams(),
+                **upgrades.streams(leader),
+                **volumes.streams(leader),
+                **TaskOperations(execs).streams(leader),
+                **ForwardProxy(execs).streams(leader),
+            }
+            await env.transport.listen(address, Served(streams=streams))
+            self.execs.append(execs)
+            self.volumes.append(volumes)
+
+    def is_idle(self) -> bool:
+        counts = [len(proxy._streams) for proxy in self.execs] + [len(self.runner.running)]
+        return not any(counts) and all(echo.is_closed for echo in self.engine.echoes)
+
+
+def _create_rows(tx: Transaction) -> None:
+    tx.create(service("s1", "web"))
+    for name in ("w1", "w2"):
+        tx.create(node(name))
+    # Only w1 can use shared volumes. The "data" volume is on both nodes.
+    storage_node = node("w1")
+    attributes = pairs({"storage.shared": "ready", TASK_STREAMS_ATTRIBUTE: "1"})
+    tx.update(
+        replace(storage_node, description=replace(storage_node.description, attributes=attributes))
+    )
+    locations = tuple(
+        VolumeLocation(service_name="web", slot=1, node_id=NodeId(name)) for name in ("w1", "w2")
+    )
+    tx.create(Volume(id=VolumeId("v1"), name="media", driver="shared"))
+    tx.create(Volume(id=VolumeId("v2"), name="data", locations=locations))
+    lost = LostVolume(service_name="web", slot=1, node_name="w9")
+    tx.create(Volume(id=VolumeId("v3"), name="lost", lost=(lost,)))
+    tx.create(task("t1", TaskState.RUNNING, node_id="w1", slot=1))
+    tx.create(task("t2", TaskState.COMPLETE, node_id="w1", slot=2))
+    tx.create(task("t3", TaskState.RUNNING, node_id="w2", slot=3))
+
+
+def run_scenario(body: Callable[[Harness], Awaitable[None]]) -> None:
+    async def scenario(world: World) -> None:
+        harness = Harness(world)
+        await harness.start()
+        await body(harness)
+        await world.eventually("nothing leaks", harness.is_idle, within_s=20.0)
+
+    for seed in SEEDS:
+        simulate("exec", scenario, seed)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_exec_streams_output_in_order_followed_by_exit_code(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([address], env=harness.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
+            words = [str(number).encode() for number in range(50)]
+            for word in words:
+                await running.send(word)
+            await running.resize(4, 5)
+            await running.end_input()
+            received = []
+            while (output := await running.receive()) is not None:
+                received.append((output.stream, output.data))
+            assert received == [(LogStream.STDERR, word) for word in words]
+            assert running.exit_code == 3
+            assert harness.engine.echoes[0].sizes == [TerminalSize(rows=4, columns=5)]
+            await running.close()
+
+    run_scenario(body)
+
+
+def test_client_disconnect_terminates_the_process() -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([M2], env=harness.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
+            await running.send(b"here")
+            assert await running.receive() is not None
+            await running.close()
+            (echo,) = harness.engine.echoes
+            await harness.world.eventually("closed", lambda: echo.is_closed, within_s=5.0)
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize(
+    ("ref", "argv", "kind", "expected"),
+    [
+        ("t9", "echo", NotFound, "task 't9' not found"),
+        ("t2", "echo", FailedPrecondition, "is complete"),
+        ("t3", "echo", FailedPrecondition, "node w2 is not connected"),
+        ("t1", "vi", FailedPrecondition, "vi can't be run"),
+    ],
+)
+def test_failed_exec_raises_client_error(
+    ref: str, argv: str, kind: type[ClientError], expected: str
+) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([M2], env=harness.env) as cluster:
+            with pytest.raises(kind, match=expected):
+                await cluster.tasks.exec(ref, ExecSpec(argv=(argv,)))
+
+    run_scenario(body)
+
+
+def test_input_in_flight_does_not_mask_error() -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([M2], env=harness.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("vi",), has_input=True))
+            for _ in range(3):
+                await running.send(b"here")
+            with pytest.raises(FailedPrecondition, match="vi can't be run"):
+                await running.receive()
+            await running.close()
+
+    run_scenario(body)
+
+
+def test_exec_on_unresponsive_node_fails_and_does_not_run_later() -> None:
+    async def body(harness: Harness) -> None:
+        harness.drops_requests = True
+        async with connect([M1], env=harness.env, deadline_s=3.0) as cluster:
+            with pytest.raises(Unavailable, match="is not responding"):
+                await cluster.tasks.exec("t1", ExecSpec(argv=("echo",)))
+        for request in harness.requests:
+            harness.runner.start(M1, request)
+        await harness.world.eventually("requests are dropped", harness.is_idle, within_s=20.0)
+        assert harness.engine.echoes == []
+
+    run_scenario(body)
+
+
+def test_other_node_cannot_claim_exec_stream() -> None:
+    async def body(harness: Harness) -> None:
+        harness.drops_requests = True
+        client = connect([M1], env=harness.env)
+        waiting = harness.env.spawn("run", client.tasks.exec("t1", ExecSpec(argv=("echo",))))
+        await harness.world.eventually("requested", lambda: bool(harness.requests), within_s=5.0)
+        channel = harness.env.transport.channel(M1)
+        stream = await channel.open(programs.RUN, deadline_s=5.0)
+        hello = ExecHeader(
+            format=EXEC_FORMAT,
+            cluster_id=CLUSTER,
+            node_id=NodeId("w2"),
+            stream_id=harness.requests[0].stream_id,
+        )
+        await stream.send(codec.encode(ExecWorkerMessage(header=hello)))
+        with pytest.raises(CallError) as caught:
+            await stream.receive()
+        assert caught.value.code is Code.PERMISSION_DENIED
+        waiting.cancel()
+        await asyncio.wait((waiting,))
+        await client.close()
+        await channel.close()
+
+    run_scenario(body)
+
+
+def test_outcome_is_unknown_when_node_dies_during_exec() -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([M1], env=harness.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
+            harness.runner.running.cancel_all()
+            with pytest.raises(OutcomeUnknown):
+                await running.receive()
+            await running.close()
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_upgrade_package_arrives_intact(address: str) -> None:
+    data = bytes(range(256)) * 4096
+
+    async def body(harness: Harness) -> None:
+        async with connect([address], env=harness.env) as cluster:
+            await cluster.nodes.upgrade("w1", "2", data)
+        (installation,) = harness.installations
+        assert installation.data == data
+        assert installation.package == ReleasePackage(
+            release="2", size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
+        )
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize(
+    ("node_name", "release", "kind", "expected"),
+    [
+        ("w9", "2", NotFound, "node 'w9' not found"),
+        ("w2", "2", FailedPrecondition, "node w2 is not connected"),
+        ("w1", "0", FailedPrecondition, "there is no dpkg"),
+    ],
+)
+def test_failed_upgrade_reports_reason(
+    node_name: str, release: str, kind: type[ClientError], expected: str
+) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([M2], env=harness.env) as cluster:
+            with pytest.raises(kind, match=expected):
+                await cluster.nodes.upgrade(node_name, release, bytes(1 << 20))
+        assert not any(row.upgrade for row in harness.execs[0].store.tables.all(Node))
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_upgrade_is_rejected_during_a_reboot(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        reboot = Reboot(id="r", pending=(RebootTarget(id=NodeId("w2"), name="w2"),))
+        await harness.execs[0].store.update(lambda tx: tx.create(reboot))
+        async with connect([address], env=harness.env) as cluster:
+            with pytest.raises(FailedPrecondition, match="a reboot of w2 is in progress"):
+                await cluster.nodes.upgrade("w1", "2", b"package")
+        assert not harness.requests
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_reboot_is_rejected_during_an_upgrade(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([address], env=harness.env) as cluster:
+            await cluster.nodes.upgrade("w1", "2", b"package")
+            # A rejected attempt does not end the earlier installation.
+            with pytest.raises(FailedPrecondition):
+                await cluster.nodes.upgrade("w1", "0", b"package")
+        request = RebootNodesRequest(request_id="r", nodes=("w2",))
+        with pytest.raises(CallError, match="an upgrade of w1 is in progress"):
+            await harness.execs[0].store.update(lambda tx: reboot_nodes(tx, request, lambda: "r"))
+
+    run_scenario(body)
+
+
+def test_exec_method_rejects_upgrade_requests() -> None:
+    async def body(harness: Harness) -> None:
+        package = ReleasePackage(release="2", size_bytes=1, sha256="")
+        request = ExecMessage(upgrade=UpgradeRequest(node="w1", package=package))
+        channel = harness.env.transport.channel(M1)
+        stream = await channel.open(programs.METHOD, deadline_s=5.0)
+        await stream.send(codec.encode(request))
+        with pytest.raises(CallError) as caught:
+            await stream.receive()
+        assert caught.value.code is Code.INVALID_ARGUMENT
+        await channel.close()
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([address], env=harness.env) as cluster:
+            await cluster.volumes.restore("media", [b"a", b"b"])
+            await cluster.volumes.restore("data", (), node="w1")
+            with pytest.raises(
+                FailedPrecondition, match=r"nodes w1, w2 each have separate data.*--node"
+            ):
+                await cluster.volumes.measure("data")
+            with pytest.raises(
+                FailedPrecondition, match="node w2 is not ready or does not have the files"
+            ):
+                await cluster.volumes.measure("media", node="w2")
+        assert harness.jobs == [
+            VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared", engine="process"),
+            VolumeJob(action=VolumeAction.RESTORE, name="data"),
+        ]
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> None:
+    async def body(harness: Harness) -> None:
+        def is_locked() -> bool:
+            return any(row.restore_id for row in harness.execs[0].store.tables.all(Volume))
+
+        async def archive() -> AsyncIterator[bytes]:
+            yield b"a"
+            await uploaded.wait()
+
+        uploaded = asyncio.Event()
+        async with connect([M1], env=harness.env) as cluster:
+            restore = harness.env.spawn("restore", cluster.volumes.restore("media", archive()))
+            await asyncio.sleep(1.0)
+            assert is_locked()
+            with pytest.raises(FailedPrecondition, match="volume media is being restored"):
+                await cluster.volumes.restore("media", [b"b"])
+            assert is_locked()
+            if is_cancelled:
+                restore.cancel()
+                await asyncio.sleep(1.0)
+            else:
+                uploaded.set()
+                await restore
+            assert not is_locked()
+
+    run_scenario(body)
+
+
+def test_leader_deletes_shared_volume_files() -> None:
+    async def body(harness: Harness) -> None:
+        leader, follower = harness.volumes
+        volume = leader.store.tables.named(Volume, "media")
+        assert volume is not None
+        await leader.delete(volume)
+        assert harness.jobs == [
+            VolumeJob(action=VolumeAction.DELETE, name="media", driver="shared")
+        ]
+        with pytest.raises(CallError, match="is not the leader"):
+            await follower.delete(volume)
+        with pytest.raises(CallError, match="'data' is not shared"):
+            await leader.delete(replace(volume, name="data", driver=""))
+        assert len(harness.jobs) == 1
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([address], env=harness.env) as cluster:
+            await cluster.volumes.restore("lost", [b"a"])
+        # The store is updated before the client gets the response.
+        [volume] = [row for row in harness.execs[0].store.tables.all(Volume) if row.name == "lost"]
+        assert volume.lost == ()
+        assert [(location.slot, location.node_id) for location in volume.locations] == [(1, "w1")]
+        # The node creates it for the service's engine.
+        [job] = harness.jobs
+        assert (job.name, job.engine) == ("lost", "process")
+
+    run_scenario(body)

@@ -1,0 +1,162 @@
+"""Tasks cannot use a volume during a restore or after a partial restore."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from skep.client import connect
+from skep.client.errors import ClientError, OutcomeUnknown
+from skep.domain.base import NodeId, VolumeId
+from skep.domain.messages.execution import ExecOutput
+from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.errors import CallError
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.volumes import restores
+from skep.manager.workloads.resources.core.losses import lose_volumes
+from skep.manager.workloads.resources.core.volumes import renew_volume
+from tests.unit.manager.build import node
+from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Echo, Harness, run_scenario
+
+
+def unusable_reason(harness: Harness, name: str) -> str:
+    volume = harness.execs[0].store.tables.named(Volume, name)
+    assert volume is not None
+    return restores.unusable_reason(volume)
+
+
+@pytest.mark.parametrize("name", ["media", "lost"])
+@pytest.mark.parametrize("failure", ["client", "leader", "node", "disk"])
+def test_restore_that_fails_while_replacing_files_blocks_the_volume(
+    name: str, failure: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def body(harness: Harness) -> None:
+        store, replacing = harness.execs[0].store, asyncio.Event()
+
+        async def replace_slowly(echo: Echo) -> None:
+            replacing.set()
+
+        async with connect([M1], env=harness.env) as cluster:
+            with monkeypatch.context() as patch:
+                patch.setattr(Echo, "end_input", replace_slowly)
+                restore = harness.env.spawn("restore", cluster.volumes.restore(name, [b"a"]))
+                await replacing.wait()
+            outputs = harness.engine.echoes[-1]._outputs
+            if failure == "client":
+                restore.cancel()
+            elif failure == "leader":
+                await store.update(restores.unlock_all)
+                assert "was interrupted" in unusable_reason(harness, name)
+                outputs.put_nowait(ExecOutput(exit_code=0))
+            elif failure == "node":
+                harness.runner.running.cancel_all()
+            else:
+                outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
+            with pytest.raises((asyncio.CancelledError, OutcomeUnknown)):
+                await restore
+            await asyncio.sleep(1.0)
+            assert "was interrupted" in unusable_reason(harness, name)
+            accept = RenewVolumeRequest(request_id="r1", ref=name)
+            with pytest.raises(CallError, match="was interrupted"):
+                await store.update(lambda tx: renew_volume(tx, accept))
+
+            with monkeypatch.context() as patch:
+                patch.setattr(Echo, "end_input", reject_archive)
+                with pytest.raises(ClientError, match="not an archive"):
+                    await cluster.volumes.restore(name, [b"a"])
+            assert "was interrupted" in unusable_reason(harness, name)
+            await cluster.volumes.restore(name, [b"a"])
+            assert not unusable_reason(harness, name)
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize("name", ["media", "data", "lost"])
+def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_halfway(echo: Echo) -> None:
+        echo._outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
+
+    async def body(harness: Harness) -> None:
+        async with connect([M1], env=harness.env) as cluster:
+            monkeypatch.setattr(Echo, "end_input", fail_halfway)
+            with pytest.raises(OutcomeUnknown):
+                await cluster.volumes.restore(name, [b"a"], node="w1")
+            await asyncio.sleep(1.0)
+            started = len(harness.engine.echoes)
+            with pytest.raises(ClientError, match=r"was interrupted.*--existing"):
+                await anext(cluster.volumes.backup(name, node="w1"))
+            assert len(harness.engine.echoes) == started
+        accept = RenewVolumeRequest(request_id="r1", ref=name, accepts_partial=True)
+        view = await harness.execs[0].store.update(lambda tx: renew_volume(tx, accept))
+        assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
+
+    run_scenario(body)
+
+
+async def reject_archive(echo: Echo) -> None:
+    echo._outputs.put_nowait(ExecOutput(problem="not an archive"))
+
+
+def test_a_rejected_archive_leaves_the_volume_usable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Echo, "end_input", reject_archive)
+
+    async def body(harness: Harness) -> None:
+        async with connect([M1], env=harness.env) as cluster:
+            with pytest.raises(ClientError, match="not an archive"):
+                await cluster.volumes.restore("media", [b"a"])
+        assert not unusable_reason(harness, "media")
+
+    run_scenario(body)
+
+
+def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    replaced: list[Echo] = []
+
+    async def replace_files(echo: Echo) -> None:
+        replaced.append(echo)
+        echo._outputs.put_nowait(ExecOutput(exit_code=0))
+
+    monkeypatch.setattr(Echo, "end_input", replace_files)
+
+    async def body(harness: Harness) -> None:
+        async def archive() -> AsyncIterator[bytes]:
+            yield b"a"
+            await harness.execs[0].store.update(restores.unlock_all)
+
+        async with connect([M1], env=harness.env) as cluster:
+            with pytest.raises(OutcomeUnknown, match="the leader changed"):
+                await cluster.volumes.restore("media", archive())
+        assert not replaced
+        assert not unusable_reason(harness, "media")
+
+    run_scenario(body)
+
+
+def test_each_copy_of_local_volume_is_blocked_until_restored_or_node_removed() -> None:
+    w1, w2, volume_id = NodeId("w1"), NodeId("w2"), VolumeId("v1")
+    locations = tuple(
+        VolumeLocation(service_name="web", slot=1, node_id=node_id) for node_id in (w1, w2)
+    )
+    tx = Transaction(Tables(), 0)
+    tx.create(
+        Volume(
+            id=volume_id,
+            name="data",
+            locations=locations,
+            restore_id="r",
+            partly_restored_on=(w1, w2),
+        )
+    )
+    volume = restores.finish(tx, volume_id, "r", w2)
+    assert "--node w1" in restores.unusable_reason(volume)
+    assert not restores.incomplete_reason(volume, w2)
+    lose_volumes(tx, node("w1"))
+    assert [restores.unusable_reason(volume) for volume in tx.all(Volume)] == [""]

@@ -1,0 +1,74 @@
+"""Limits on the time and memory that managers spend on one node's reports."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.api import codec
+from skep.domain.messages.history import (
+    MEASURES,
+    REPORT_SAMPLES_LIMIT,
+    FollowHistoryRequest,
+    HistoryReport,
+    Sample,
+    SampleBatch,
+    Subject,
+)
+from skep.manager.cluster.timeseries.core import minutes
+from skep.manager.cluster.timeseries.core.backlog import Backlog
+from skep.manager.cluster.timeseries.core.minutes import (
+    MINUTE_S,
+    SERIES_LIMITS,
+    SERIES_PERIOD_S,
+    MinuteBuffer,
+)
+from skep.worker.adapters.recorder import select_batch
+
+VALUES = (0.0,) * len(MEASURES[Subject.HOST])
+
+
+def hosts(at_s: int, count: int, prefix: str = "") -> SampleBatch:
+    names = (f"{prefix}{number}" for number in range(count))
+    samples = (Sample(subject=Subject.HOST, values=VALUES, name=name) for name in names)
+    return SampleBatch(at_s=at_s, samples=tuple(samples))
+
+
+def count_samples(batches: tuple[SampleBatch, ...]) -> int:
+    return sum(len(batch.samples) for batch in batches)
+
+
+def test_long_report_is_truncated_and_agents_stay_below_the_limit() -> None:
+    batches = (hosts(0, 3000),) * 5
+
+    def receive(sent: tuple[SampleBatch, ...]) -> tuple[SampleBatch, ...]:
+        data = codec.encode(HistoryReport(now_s=0, batches=sent))
+        return codec.decode(HistoryReport, data).batches
+
+    assert count_samples(receive(batches)) == REPORT_SAMPLES_LIMIT
+    assert receive(select_batch(batches)) == batches[:3]
+
+
+def test_a_node_has_a_limited_number_of_series_per_period() -> None:
+    buffer, limit = MinuteBuffer(), SERIES_LIMITS[Subject.HOST]
+    assert count_samples(buffer.ingest("n1", [hosts(0, limit + 1)])) == limit
+    assert len(buffer.pop_complete(2 * MINUTE_S)) == limit
+    assert count_samples(buffer.ingest("n1", [hosts(120, 5, "new"), hosts(120, 3)])) == 3
+    assert count_samples(buffer.ingest("n2", [hosts(120, 5, "new")])) == 5
+    buffer.pop_complete(SERIES_PERIOD_S)
+    assert count_samples(buffer.ingest("n1", [hosts(SERIES_PERIOD_S, 5, "new")])) == 5
+
+
+def test_a_node_has_a_limited_number_of_minutes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(minutes, "MINUTES_LIMIT", 25)
+    buffer, batches = MinuteBuffer(), [hosts(minute * MINUTE_S, 10) for minute in range(5)]
+    for _ in range(2):
+        buffer.ingest("n1", batches)
+        assert len(buffer.pop_complete(10 * MINUTE_S)) == 25
+
+
+def test_highly_compressible_reports_are_replicated_in_small_batches() -> None:
+    backlog = Backlog("m1")
+    for _ in range(5):
+        backlog.add("n1", HistoryReport(now_s=0, batches=(hosts(0, 1),) * 5000), 0.0)
+    response = backlog.respond(FollowHistoryRequest())
+    assert (len(response.reports), response.has_more) == (1, True)

@@ -1,1 +1,0 @@
-"""Tests for skep/manager/identity."""

@@ -1,0 +1,400 @@
+"""The backup scheduler and its API, with a real store and in-memory repositories."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from skep.domain.base import SECOND_NS, NodeId, StackId, VolumeId, pairs, replace
+from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
+from skep.domain.messages.catalog import ListBackupsRequest, RunBackupRequest
+from skep.domain.messages.control import RemoveRequest
+from skep.domain.rows.backups import Backup, BackupDestination, BackupHealth, BackupSeries
+from skep.domain.rows.objects import (
+    LostVolume,
+    Object,
+    Revision,
+    Service,
+    Task,
+    Volume,
+    VolumeLocation,
+)
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.users import User, UserRole
+from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.spec.stacklabel import STACK_LABEL
+from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
+from skep.errors import CallError
+from skep.manager.database.reconciler.loop import key_queue
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
+from skep.manager.operations.backups import api
+from skep.manager.operations.backups.actor import BackupScheduler
+from skep.manager.operations.backups.context import BackupContext
+from skep.manager.operations.backups.core import catalog, runs
+from skep.manager.operations.backups.core.coverage import Coverage
+from skep.manager.operations.backups.core.health import list_health
+from skep.manager.operations.backups.core.retention import select_retained
+from skep.manager.operations.backups.core.settings import get_settings, save_settings
+from skep.manager.workloads.authorization.core.permissions import check_service, stack_deployer
+from skep.runtime.env import Env
+from tests.support.fake_backups import FakeBackend, FakeSnapshot
+from tests.support.simulated import in_simulation
+from tests.unit.manager.build import node, service, task
+from tests.unit.manager.fake_raft import FakeRaft
+
+HOUR_S = 3600
+MANUAL = BackupPolicy(destination="s3", keep=Retention(last=2))
+HOURLY = replace(MANUAL, schedule="0 * * * *")
+SPEC = BackupSpec(policy=MANUAL)
+MOUNT = Mount(kind=MountKind.VOLUME, source="data", target="/data")
+
+
+def volume(*slots: tuple[str, int, str], name: str = "data", **fields: Any) -> Volume:
+    locations = tuple(
+        VolumeLocation(service_name=user, slot=slot, node_id=NodeId(node_id))
+        for user, slot, node_id in slots
+    )
+    row = Volume(id=VolumeId(name), name=name, stack="shop", locations=locations)
+    return replace(row, **fields)
+
+
+def database(
+    backup: BackupSpec | None = SPEC, name: str = "db", stack: str = "shop", mount: Mount = MOUNT
+) -> tuple[Service, Revision, Task]:
+    labels = {STACK_LABEL: stack} | {
+        BACKUP_LABEL + key: f"{key} {name}" for key in ("before", "after")
+    }
+    run = RunSpec(command=("serve",), mounts=(mount,))
+    spec = ServiceSpec(name=name, labels=pairs(labels), task=TaskSpec(run=run), backup=backup)
+    row = service(name, name, spec=spec)
+    revision = Revision(id=name, service_id=row.id, number=1, spec=spec, is_confined=True)
+    return (
+        row,
+        revision,
+        task(name, TaskState.RUNNING, service_id=row.id, service_name=name, node_id="n1"),
+    )
+
+
+class Leader:
+    """A store with a running scheduler."""
+
+    def __init__(self, env: Env) -> None:
+        self.env, self.store, self.backend = env, Store(env), FakeBackend()
+        self.view = self.store.tables
+        FakeRaft(self.store)
+        context = BackupContext(env, self.store, 1, self.backend, "this", None)
+        env.spawn("backups", BackupScheduler(context, key_queue("backups")).run())
+
+    async def put(self, *rows: Object, remove: tuple[Object, ...] = ()) -> None:
+        def write(tx: Transaction) -> None:
+            for row in remove:
+                tx.remove(type(row), row.id)
+            for row in rows:
+                (tx.update if tx.get(type(row), row.id) else tx.create)(row)
+
+        await self.store.update(write)
+        await asyncio.sleep(2)
+
+    async def configure(self, **fields: Any) -> None:
+        await self.store.update(lambda tx: save_settings(tx, replace(get_settings(tx), **fields)))
+
+    async def back_up(self, count: int = 1, *, check: bool = False) -> None:
+        request = RunBackupRequest(request_id="", check=check)
+        for _ in range(count):
+            await self.store.update(lambda tx: api.run_backup(tx, request, self.env.ids.new_id))
+            await asyncio.sleep(20)
+
+    async def pass_full_hour(self) -> None:
+        await asyncio.sleep(HOUR_S - self.store.wall_ns / SECOND_NS % HOUR_S + 20)
+
+    @property
+    def backups(self) -> list[Backup]:
+        rows = (row for row in self.view.all(Backup) if row.series_id != "cluster")
+        return sorted(rows, key=lambda row: row.taken_at_ns)
+
+    @property
+    def health(self) -> BackupHealth:
+        return list_health(self.view, self.store.wall_ns)[-1]
+
+    @property
+    def snapshots(self) -> dict[str, FakeSnapshot]:
+        return self.backend.repositories[self.backups[-1].repository.path]
+
+    def list_gaps(self) -> list[str]:
+        rows: list[Volume | Service] = [*self.view.all(Volume), *self.view.all(Service)]
+        return [gap.reason for row in rows for gap in Coverage(self.view).find_gaps(row)]
+
+
+def with_leader(body: Callable[[Leader], Awaitable[None]]) -> Callable[[], None]:
+    """Run a test in virtual time, with the service "db" and its volume on the node "n1"."""
+
+    async def run(env: Env) -> None:
+        leader = Leader(env)
+        attributes = ((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),)
+        description = replace(node().description, attributes=attributes)
+        nodes = (node(name, description=description) for name in ("n1", "n2", "n3"))
+        await leader.put(*nodes, BackupDestination(id="s3"), *database(), volume(("db", 1, "n1")))
+        await body(leader)
+
+    return lambda: in_simulation(run, range(1))
+
+
+@with_leader
+async def test_cluster_policy_saves_volumes_and_then_the_cluster(leader: Leader) -> None:
+    await leader.pass_full_hour()
+    await leader.put(*database(None))
+    await leader.configure(policy=HOURLY)
+    await leader.pass_full_hour()
+    cluster = ["prepare", "save cluster", "read"]
+    data = ["prepare", "before db", "save", "after db", "read"]
+    assert leader.backend.steps == [*cluster, *data, *cluster]
+    assert leader.backups[0].is_possibly_inconsistent
+    assert leader.backend.jobs[0].is_confined
+
+
+@with_leader
+async def test_failed_backups_displace_nothing_and_are_deleted(leader: Leader) -> None:
+    await leader.back_up(3)
+    good = leader.backups
+    assert len(good) == 2
+    for step in ("prepare", "before db", "save", "read"):
+        leader.backend.failing = {step}
+        await leader.back_up()
+        assert leader.backups == good
+        assert set(leader.snapshots) == {row.snapshot_id for row in good}
+        assert leader.health.is_failed
+        assert "task output" not in leader.health.reason
+        assert leader.backend.steps.count("before db") == leader.backend.steps.count("after db")
+    leader.backend.failing, leader.backend.size_bytes = set(), 0
+    await leader.back_up()
+    assert leader.backups == good
+
+
+@with_leader
+async def test_failed_after_command_is_reported_but_keeps_the_backup(leader: Leader) -> None:
+    leader.backend.failing = {"after db"}
+    await leader.back_up()
+    assert leader.backups
+    assert "'after' command failed" in leader.health.reason
+
+
+@with_leader
+async def test_scheduled_backup_is_retried_becomes_overdue_and_recovers(leader: Leader) -> None:
+    leader.backend.failing = {"save"}
+    await leader.put(*database(BackupSpec(policy=HOURLY)))
+    await leader.pass_full_hour()
+    await asyncio.sleep(3000)
+    assert len(leader.backend.jobs) == 1 + len(runs.RETRY_DELAYS_S)
+    assert leader.health.reason == "save failed"
+    await leader.pass_full_hour()
+    assert leader.health.is_overdue
+    leader.backend.failing = set()
+    await asyncio.sleep(60)
+    assert not leader.health.reason
+
+
+@with_leader
+async def test_pause_stops_schedules_and_deletion(leader: Leader) -> None:
+    await leader.back_up()
+    await leader.configure(is_paused=True, policy=HOURLY)
+    leader.backend.steps.clear()
+    await asyncio.sleep(3 * HOUR_S)
+    assert (leader.backend.steps, leader.health.reason) == ([], "")
+    request = RemoveRequest(request_id="", ref=leader.backups[0].id)
+    with pytest.raises(CallError, match="skep cluster resume"):
+        await leader.store.update(lambda tx: api.remove_backup(tx, request))
+    await leader.configure(is_paused=False)
+    await asyncio.sleep(20)
+    assert len(leader.backups) == 2
+
+
+@with_leader
+async def test_series_follow_moves_and_renames_of_separate_copies(leader: Leader) -> None:
+    await leader.put(volume(("db", 1, "n1"), ("db", 2, "n2")))
+    await leader.back_up()
+    series_ids = {row.slot: row.id for row in leader.view.all(BackupSeries)}
+    await leader.put(volume(("db", 1, "n3"), ("db", 2, "n1")))
+    await leader.back_up()
+    renamed = volume(("new", 2, "n1"), ("new", 1, "n3"))
+    await leader.put(*database(name="new"), renamed, remove=database())
+    await leader.back_up(2)
+    assert {row.slot: row.id for row in leader.view.all(BackupSeries)} == series_ids
+    assert len(leader.backups) == 4
+
+
+@with_leader
+async def test_backup_of_a_lost_or_removed_volume_is_pinned(leader: Leader) -> None:
+    await leader.back_up()
+    await leader.put(volume(lost=(LostVolume(service_name="db", slot=1, node_name="n1"),)))
+    await leader.back_up()
+    assert "skep service recover db" in leader.health.reason
+    await leader.put(volume(("db", 1, "n2")))
+    await leader.back_up()
+    precious = [row.id for row in leader.backups]
+    await leader.put(remove=(*database(), volume()))
+    await leader.put(*database(), volume(("db", 1, "n1"), id="recreated"))
+    await leader.back_up(3)
+    assert [row.id for row in leader.backups[:-2]] == precious
+
+
+@with_leader
+async def test_another_stack_cannot_affect_backups(leader: Leader) -> None:
+    await leader.back_up(2)
+    spec = BackupSpec(dump="echo", policy=replace(MANUAL, keep=Retention(last=1)))
+    await leader.put(*database(spec, "a", "other"), volume(("a", 1, "n1"), ("db", 1, "n1")))
+    await leader.back_up()
+    good = leader.backups
+    assert (len(good), leader.backend.jobs[-1].command) == (2, "")
+    assert "before a" not in leader.backend.steps
+    assert "db in another stack controls its backups" in leader.list_gaps()
+    await leader.put(*database(replace(SPEC, stop=True)))
+    await leader.back_up()
+    assert "would stop a.1 in another stack" in leader.health.reason
+    await leader.put(remove=database())
+    await leader.back_up(2)
+    assert leader.backups[:-1] == good
+
+
+@with_leader
+async def test_damage_is_reported_and_starts_a_new_repository(leader: Leader) -> None:
+    await leader.back_up()
+    (snapshot,) = leader.snapshots.values()
+    snapshot.is_intact = False
+    await leader.back_up(check=True)
+    assert [row.is_damaged for row in leader.backups] == [True, False]
+    assert leader.health.is_damaged
+    await leader.back_up()
+    assert leader.backups[0].repository != leader.backups[1].repository
+    assert not leader.health.reason
+    leader.snapshots.clear()
+    await leader.back_up()
+    assert [row.is_damaged for row in leader.backups] == [False, True, False]
+
+
+@with_leader
+async def test_backup_that_expired_before_a_recovery_is_not_damage(leader: Leader) -> None:
+    await leader.back_up(2)
+    location = leader.backups[0].repository
+    await leader.configure(restored_at_ns=leader.backups[-1].created_at_ns + 1)
+    for is_damage in (False, True):
+        del leader.snapshots[leader.backups[0].snapshot_id]
+        await leader.back_up()
+        assert leader.health.is_failed is is_damage
+        assert (leader.backups[-1].repository != location) is is_damage
+
+
+@with_leader
+async def test_retention_spares_what_a_disaster_recovery_needs(leader: Leader) -> None:
+    await leader.configure(policy=MANUAL)
+    await leader.back_up()
+    first = leader.backups[0]
+    leader.snapshots["unknown"] = FakeSnapshot("oldcluster-run")
+    leader.backend.failing = {"save cluster"}
+    await leader.back_up(3)
+    assert first in leader.backups
+    leader.backend.failing = set()
+    await leader.back_up()
+    assert set(leader.snapshots) == {"unknown", *(row.snapshot_id for row in leader.backups[-2:])}
+
+
+@with_leader
+async def test_shorter_retention_frees_space_although_backups_fail(leader: Leader) -> None:
+    await leader.back_up(2)
+    latest = leader.backups[-1]
+    leader.backend.failing = {"prepare"}
+    await leader.put(*database(BackupSpec(policy=replace(MANUAL, keep=Retention()))))
+    assert len(leader.backups) == 2
+    await leader.back_up()
+    assert list(leader.snapshots) == [latest.snapshot_id]
+
+
+@with_leader
+async def test_one_owner_cannot_occupy_all_slots(leader: Leader) -> None:
+    leader.backend.save_s = HOUR_S
+    for name, owner in (("a", ""), ("b", ""), ("c", "anna"), ("d", "anna")):
+        row, *others = database(name=name, mount=replace(MOUNT, source=name))
+        await leader.put(replace(row, owner=owner), *others, volume((name, 1, "n1"), name=name))
+    await leader.back_up()
+    volumes = {job.volume for job in leader.backend.jobs}
+    assert len(volumes) == runs.RUNS_LIMIT
+    assert volumes & {"c", "d"}
+
+
+@with_leader
+async def test_uncovered_data_is_reported(leader: Leader) -> None:
+    assert leader.list_gaps() == ["no backup schedule is set"]
+    bind = Mount(kind=MountKind.BIND, source="/srv/files", target="/files")
+    await leader.put(*database(BackupSpec(is_disabled=True)), *database(name="web", mount=bind))
+    await leader.put(volume(name="unused"))
+    await leader.configure(policy=HOURLY)
+    await leader.pass_full_hour()
+    assert not leader.backups
+    assert leader.list_gaps() == [
+        "db sets 'x-backup: false'",
+        "no task uses it",
+        "it is a bind mount; use a named volume",
+    ]
+
+
+@with_leader
+async def test_retention_periods_follow_the_time_zone(leader: Leader) -> None:
+    await leader.back_up()
+    backups = [
+        replace(leader.backups[0], id=str(hour), taken_at_ns=hour * HOUR_S * SECOND_NS)
+        for hour in (1, 22, 23, 30, 500, 501)
+    ]
+    assert select_retained(backups, Retention(daily=3), "UTC") == {"501", "30", "23"}
+    assert select_retained(backups, Retention(daily=3), "Europe/Berlin") == {"501", "30", "22"}
+    assert select_retained(backups, Retention(last=2, weekly=9), "UTC") == {"501", "500", "30"}
+
+
+@with_leader
+async def test_deployer_cannot_add_a_dump_to_a_privileged_service(leader: Leader) -> None:
+    before, _, _ = database(mount=Mount(kind=MountKind.BIND, source="/", target="/srv/host"))
+    after = replace(before, spec=replace(before.spec, backup=BackupSpec(dump="id")))
+    check_service(leader.view, stack_deployer("shop"), before, before)
+    with pytest.raises(CallError, match="only admins"):
+        check_service(leader.view, stack_deployer("shop"), before, after)
+
+
+@with_leader
+async def test_previews_are_not_backed_up(leader: Leader) -> None:
+    stack = Stack(id=StackId("shop"), name="shop", spec=StackSpec(name="shop"), expires_at_ns=1)
+    await leader.put(stack, *database(BackupSpec(policy=HOURLY)))
+    await leader.pass_full_hour()
+    assert (leader.backend.steps, leader.list_gaps()) == ([], [])
+
+
+@with_leader
+async def test_nothing_is_deleted_during_a_restore(leader: Leader) -> None:
+    await leader.back_up()
+    first = leader.backups[0]
+    with mock.patch.object(catalog, "list_in_use", return_value={first.id}):
+        await leader.back_up(3)
+        assert first in leader.backups
+        assert "forget" not in leader.backend.steps
+    await leader.back_up()
+    assert len(leader.snapshots) == 2
+
+
+@with_leader
+async def test_only_deployers_of_the_stack_see_command_output(leader: Leader) -> None:
+    leader.backend.failing = {"after db"}
+    await leader.back_up()
+    for role, stack, expected in (
+        (UserRole.DEPLOYER, "shop", ["task output"]),
+        (UserRole.VIEWER, "shop", [""]),
+        (UserRole.DEPLOYER, "other", []),
+    ):
+        user = User(id="anna", role=role, stacks=(stack,))
+        context = mock.Mock(env=leader.env, store=leader.store, user=user)
+        response = await api.list_backups(context, ListBackupsRequest())
+        assert [row.error_detail for row in response.series] == expected
+        assert len(response.backups) == len(response.uncovered) == len(expected)

@@ -1,0 +1,1 @@
+"""Tests for skep/manager/orchestration/identity."""

@@ -1,0 +1,355 @@
+"""Rules that keep renames, rollbacks and removals from losing or corrupting data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.rows.objects import AnonymousMount, LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.jobs import JobStatus, Run, Schedule
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.preview import PreviewSpec
+from skep.domain.spec.service import (
+    FailureAction,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    UpdatePolicy,
+)
+from skep.domain.spec.storage import Mount
+from skep.errors import CallError, Rejected
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.stacks.core import partial_rollback, removal, renames, stack_updates
+from skep.manager.workloads.stacks.core.previews import isolation, lifecycle
+from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
+from tests.unit.manager.build import node, task
+from tests.unit.manager.states import (
+    NOW_NS,
+    begin,
+    make_mount,
+    make_revision,
+    make_service,
+    make_spec,
+    make_stack,
+    make_stack_revision,
+    make_volume,
+)
+
+DATA = make_mount("shop_data")
+OLD, NEW = make_spec("old", DATA), make_spec("new", DATA)
+UPDATE = StackUpdate(state=UpdateState.UPDATING, revision=2, base_revision=1)
+JOB = ServiceMode.REPLICATED_JOB
+SCHEDULE = Schedule(cron="0 0 * * *")
+ACTIVE = JobStatus(runs=(Run(number=1, revision=1, wanted=1, started_ns=0),))
+
+
+def is_removing(view: View, name: str) -> bool:
+    service = view.named(Service, name)
+    assert service is not None
+    return service.is_removing
+
+
+def get_volume(view: View, name: str) -> Volume:
+    volume = view.named(Volume, name)
+    assert volume is not None
+    return volume
+
+
+def get_update(view: View) -> StackUpdate:
+    stack = view.named(Stack, "shop")
+    assert stack is not None
+    assert stack.update is not None
+    return stack.update
+
+
+def make_anonymous_volume(*services: str, stack: str = "shop", **fields: Any) -> Volume:
+    mount = AnonymousMount(target="/data", services=services, slot=1)
+    return make_volume("anonymous", stack, anonymous=mount, **fields)
+
+
+def make_places(*places: tuple[str, int, str]) -> dict[str, Any]:
+    """Return a volume's `locations` and `lost` fields for (service, slot, node) triples."""
+    return {
+        "locations": tuple(
+            VolumeLocation(service_name=name, slot=slot, node_id=NodeId(node_id))
+            for name, slot, node_id in places
+        ),
+        "lost": tuple(
+            LostVolume(service_name=name, slot=slot, node_name=node_id)
+            for name, slot, node_id in places
+        ),
+    }
+
+
+def list_places(volume: Volume) -> set[tuple[str, int, str]]:
+    places = {(place.service_name, place.slot, str(place.node_id)) for place in volume.locations}
+    assert {(place.service_name, place.slot, place.node_name) for place in volume.lost} == places
+    return places
+
+
+@pytest.mark.parametrize("is_merge", [False, True])
+def test_successor_inherits_locations_and_keeps_its_own_only_in_a_merge(is_merge: bool) -> None:
+    others = {("old", 1, "n1"), ("first", 1, "n2"), ("first", 2, "n3")}
+    volume = make_volume("shop_data", **make_places(*sorted(others), ("new", 3, "n4")))
+    old, first = make_service(OLD), make_service(make_spec("first", DATA))
+    tx = begin(old, first, volume)
+    pairs = [renames.Rename(service, NEW) for service in ((first, old) if is_merge else (old,))]
+    renames.apply_renames(tx, StackSpec(name="shop", services=(NEW,)), pairs, ("old", "first"))
+    inherited = {("new", 1, "n1"), ("new", 2, "n3")} if is_merge else {("new", 1, "n1")}
+    assert list_places(get_volume(tx, "shop_data")) == others | inherited
+
+
+@pytest.mark.parametrize(
+    ("stack", "places"),
+    [("shop", {("new", 1, "n1")}), ("bank", {("old", 1, "n1"), ("new", 1, "n1")})],
+)
+def test_finished_rename_forgets_only_the_old_owner_in_its_stack(
+    stack: str, places: set[tuple[str, int, str]]
+) -> None:
+    fields = make_places(("old", 1, "n1"), ("new", 1, "n1"))
+    volume = make_anonymous_volume("old", "new", stack=stack, **fields)
+    tx = begin(make_service(OLD, is_removing=True), make_service(NEW), volume)
+    renames.settle_owners(tx, make_stack())
+    assert list_places(get_volume(tx, volume.name)) == places
+
+
+@pytest.mark.parametrize(
+    ("new", "is_rename", "inherits"),
+    [
+        (make_spec("new", make_mount(""), image="other"), True, True),
+        (make_spec("former", image="other"), True, True),
+        (make_spec("new", make_mount("anonymous"), image="other"), True, False),
+        (make_spec("new", make_mount("", target="/cache"), image="other"), False, False),
+    ],
+    ids=["same target", "former owner", "mounted by name", "unrelated"],
+)
+def test_anonymous_volume_follows_a_rename_to_another_image(
+    new: ServiceSpec, is_rename: bool, inherits: bool
+) -> None:
+    mount = AnonymousMount(target="/data", services=("old",), slot=1, former_services=("former",))
+    old = make_service(make_spec("old", make_mount("")))
+    tx = begin(make_stack(), old, make_volume("anonymous", anonymous=mount))
+    matches = renames.find_renames(tx, StackSpec(name="shop", services=(new,)), (old,))
+    assert [bool(rename.anonymous) for rename in matches] == ([inherits] if is_rename else [])
+
+
+@pytest.mark.parametrize(
+    ("current", "successors", "is_rename"),
+    [(make_spec("new"), (), True), (NEW, ("new",), True), (NEW, (), False)],
+    ids=["takes over", "unfinished rename", "already shared"],
+)
+def test_existing_service_can_be_a_successor(
+    current: ServiceSpec, successors: tuple[str, ...], is_rename: bool
+) -> None:
+    old = make_service(OLD, successors=successors)
+    tx = begin(make_stack(), old, make_service(current))
+    matches = renames.find_renames(tx, StackSpec(name="shop", services=(NEW,)), (old,))
+    assert bool(matches) is is_rename
+
+
+@pytest.mark.parametrize(("schedule", "job"), [(SCHEDULE, JobStatus()), (None, ACTIVE)])
+def test_job_that_can_still_write_must_be_pruned(schedule: Schedule | None, job: JobStatus) -> None:
+    old = make_service(replace(OLD, mode=JOB, schedule=schedule), job=job)
+    stack = StackSpec(name="shop", services=(NEW,))
+    with pytest.raises(CallError, match="both would write to it"):
+        renames.apply_renames(begin(old), stack, [renames.Rename(old, NEW)], ())
+
+
+@pytest.mark.parametrize(
+    ("state", "desired", "is_handed_over"),
+    [
+        (TaskState.READY, DesiredState.READY, True),
+        (TaskState.PREPARING, DesiredState.READY, False),
+        (TaskState.RUNNING, DesiredState.SHUTDOWN, False),
+    ],
+)
+def test_old_service_runs_until_its_successor_is_prepared(
+    state: TaskState, desired: DesiredState, is_handed_over: bool
+) -> None:
+    successor = task("t", state, desired, service_id=ServiceId("new"), node_id=NodeId("n1"))
+    tx = begin(make_service(OLD, successors=("new",)), make_service(NEW), successor)
+    renames.hand_over(tx, replace(UPDATE, removed=("old",)))
+    assert is_removing(tx, "old") is is_handed_over
+
+
+def test_manual_rollback_warns_about_scheduled_jobs_only() -> None:
+    def find_downgrades(schedule: Schedule | None) -> tuple[str, ...]:
+        target = replace(OLD, mode=JOB, schedule=schedule)
+        stack = make_stack("shop", make_spec("old", DATA, image="app:2"))
+        tx = begin(stack, make_stack_revision(stack), make_service(target, is_removing=True))
+        return partial_rollback.downgraded_services(
+            tx, stack, StackSpec(name="shop", services=(target,))
+        )
+
+    assert find_downgrades(SCHEDULE) == ("old",)
+    assert find_downgrades(None) == ()
+
+
+@pytest.mark.parametrize(("image", "writers"), [("app:2", 1), ("app:1", 0)])
+def test_pruned_service_records_a_newer_version_that_has_started(image: str, writers: int) -> None:
+    started = make_spec("old", DATA, image=image)
+    stack = make_stack("shop", OLD, revision=2, complete_revision=1)
+    service = make_service(started, revision=2, task_revision=2, started_revision=2)
+    tx = begin(stack, make_stack_revision(stack), service, make_revision(started, 2))
+    assert partial_rollback.started_writers(tx, stack, ("old",)) == (started,) * writers
+
+
+def test_failure_action_of_the_failed_service_pauses_the_stack() -> None:
+    failed = replace(NEW, update=UpdatePolicy(failure_action=FailureAction.PAUSE))
+    update = replace(UPDATE, services=(ServiceChange(name="new", is_waiting=False),))
+    stack = make_stack("shop", OLD, failed, revision=2, update=update)
+    tx = begin(stack, make_stack_revision(make_stack()), make_service(failed))
+    fail_update(tx, stack, update, "new", "it crashed")
+    assert get_update(tx).state is UpdateState.PAUSED
+
+
+@pytest.mark.parametrize(
+    ("job", "fields", "is_removed"),
+    [
+        (JobStatus(), {}, True),
+        (ACTIVE, {}, False),
+        (JobStatus(), {"before": 1}, False),
+        (JobStatus(), {"is_retained": True}, False),
+    ],
+    ids=["new", "still running", "existed before", "retained"],
+)
+def test_rollback_removes_only_new_jobs_that_have_finished(
+    job: JobStatus, fields: dict[str, Any], is_removed: bool
+) -> None:
+    change = ServiceChange(name="new", is_waiting=False, **fields)
+    update = replace(UPDATE, state=UpdateState.ROLLBACK_STARTED, services=(change,))
+    stack = make_stack(update=update)
+    tx = begin(stack, make_service(replace(NEW, mode=JOB), job=job))
+    continue_rollback(tx, stack, update, lambda: "id")
+    assert is_removing(tx, "new") is is_removed
+
+
+def test_prune_leaves_a_service_of_another_stack_with_the_same_name() -> None:
+    stack = make_stack(update=replace(UPDATE, removed=("old",)))
+    tx = begin(stack, make_service(OLD, "bank"))
+    stack_updates.complete(tx, stack)
+    assert not is_removing(tx, "old")
+
+
+def test_removal_waits_for_dependents_and_leaves_other_stacks() -> None:
+    dependency = Dependency(service="web", on="db", condition=Condition.STARTED)
+    stack = make_stack(spec=StackSpec(name="shop", dependencies=(dependency,)), is_removing=True)
+    running = task("t", TaskState.RUNNING, service_id=ServiceId("web"), node_id=NodeId("n1"))
+    services = (make_service(make_spec("web")), make_service(make_spec("db")))
+    tx = begin(stack, node(), running, *services, make_service(make_spec("vault"), "bank"))
+    removal.continue_removal(tx, stack)
+    assert [is_removing(tx, name) for name in ("web", "db", "vault")] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("expires_at_ns", "is_expired"), [(None, False), (NOW_NS + 1, False), (NOW_NS, True)]
+)
+def test_only_an_expired_preview_loses_its_volumes(
+    expires_at_ns: int | None, is_expired: bool
+) -> None:
+    stack = make_stack(expires_at_ns=expires_at_ns)
+    tx = begin(stack, make_volume("shop_data"))
+    lifecycle.expire(tx, stack)
+    assert get_volume(tx, "shop_data").is_expired is is_expired
+    assert (tx.get(Stack, stack.id) is None) is is_expired
+
+
+def test_expired_volume_is_kept_while_a_service_mounts_it() -> None:
+    volume = make_volume("shop_data", is_expired=True)
+    assert lifecycle.find_expiry_blocker(begin(volume, make_service(OLD)), volume)
+    assert not lifecycle.find_expiry_blocker(begin(volume), volume)
+
+
+def test_stack_that_reuses_the_volume_of_a_preview_protects_it_from_later_previews() -> None:
+    stack = make_stack()
+    tx = begin(stack, make_volume("shop_data", is_from_preview=True))
+    lifecycle.extend_lifetime(tx, stack, DeployStackRequest(request_id="r", spec=stack.spec))
+    assert not get_volume(tx, "shop_data").is_from_preview
+
+
+@pytest.mark.parametrize(
+    ("name", "lifetime_ns", "message"),
+    [
+        ("shop", 1, "must be named"),
+        ("shop-pr", None, "requires a lifetime"),
+        ("shop-pr", 0, "positive"),
+    ],
+)
+def test_invalid_preview_is_rejected(name: str, lifetime_ns: int | None, message: str) -> None:
+    request = DeployStackRequest(
+        request_id="r",
+        spec=StackSpec(name=name, services=(make_spec(f"{name}_web"),)),
+        lifetime_ns=lifetime_ns,
+        preview=PreviewSpec(stack="shop", name="pr"),
+    )
+    with pytest.raises(Rejected, match=message):
+        lifecycle.check(begin(), None, isolation.isolate(begin(), request)[0])
+
+
+def test_named_storage_decides_who_inherits_an_anonymous_volume() -> None:
+    old, other = (
+        make_service(make_spec("old", make_mount(""))),
+        make_service(make_spec("other", DATA)),
+    )
+    tx = begin(make_stack(), old, other, make_anonymous_volume("old"))
+    matches = renames.find_renames(tx, StackSpec(name="shop", services=(NEW,)), (old, other))
+    assert [(rename.old.name, rename.anonymous) for rename in matches] == [("other", ())]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "successors", "inherits"), [(1, (), False), (2, (), True), (1, ("new",), True)]
+)
+def test_scaled_up_service_inherits_only_from_a_scaled_or_renamed_service(
+    replicas: int, successors: tuple[str, ...], inherits: bool
+) -> None:
+    old = make_service(make_spec("old", make_mount(""), replicas=replicas), successors=successors)
+    new = make_spec("new", make_mount(""), replicas=2)
+    tx = begin(
+        make_stack(),
+        old,
+        make_anonymous_volume("old"),
+        *([make_service(new)] if successors else []),
+    )
+    matches = renames.find_renames(tx, StackSpec(name="shop", services=(new,)), (old,))
+    assert any(rename.anonymous for rename in matches) is inherits
+
+
+def test_mounting_an_anonymous_volume_by_name_does_not_take_ownership() -> None:
+    old, volume = make_service(OLD), make_anonymous_volume("old")
+    new = make_spec("new", make_mount(volume.name))
+    tx = begin(old, volume)
+    stack = StackSpec(name="shop", services=(new,))
+    renames.apply_renames(tx, stack, [renames.Rename(old, new)], ("old",))
+    assert get_volume(tx, volume.name).anonymous == volume.anonymous
+
+
+def test_manual_rollback_warns_about_storage_that_a_later_spec_dropped() -> None:
+    started, current = make_spec("old", DATA, image="app:2"), make_spec("old", image="app:3")
+    service = make_service(current, revision=3, task_revision=3, started_revision=2)
+    stack = make_stack("shop", current)
+    tx = begin(stack, service, make_revision(started, 2), make_revision(current, 3))
+    target = StackSpec(name="shop", services=(OLD,))
+    assert partial_rollback.downgraded_services(tx, stack, target) == ("old",)
+
+
+@pytest.mark.parametrize(("mounts", "is_restored"), [((DATA,), False), ((), True)])
+def test_rollback_does_not_restore_a_second_writer_of_retained_storage(
+    mounts: tuple[Mount, ...], is_restored: bool
+) -> None:
+    edges = (Dependency(service="web", on="old", condition=Condition.STARTED),)
+    services = (make_spec("old", *mounts), make_spec("web"))
+    base = make_stack(spec=StackSpec(name="shop", services=services, dependencies=edges))
+    change = ServiceChange(name="new", is_waiting=False)
+    update = replace(UPDATE, services=(change,), removed=("old",))
+    stack = make_stack("shop", NEW, revision=2, update=update)
+    tx = begin(stack, make_service(NEW, started_revision=1), make_revision(NEW))
+    spec = partial_rollback.plan_rollback(tx, stack, update, make_stack_revision(base)).spec
+    names = {service.name for service in spec.services}
+    assert names == ({"new", "web", "old"} if is_restored else {"new", "web"})
+    assert spec.dependencies == (edges if is_restored else ())

@@ -1,0 +1,232 @@
+"""Rules that keep a stack update from starting a service early or completing falsely."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.rows.objects import Object, Service, Task, TaskStatus
+from skep.domain.rows.problems import Cause, ProblemCode
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState, UpdateStatus
+from skep.domain.spec.jobs import JobStatus, Run, RunState
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.service import Port, ServiceMode, ServiceSpec, StackSpec, UpdatePolicy
+from skep.errors import CallError
+from skep.manager.workloads.stacks.core import docker_stacks, stack_updates
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.stack_changes import apply_change
+from tests.unit.manager.build import node, task
+from tests.unit.manager.states import (
+    begin,
+    make_revision,
+    make_service,
+    make_spec,
+    make_stack,
+    make_stack_revision,
+)
+
+WEB, DB = make_spec("web"), make_spec("db", replicas=2)
+JOB = replace(DB, mode=ServiceMode.REPLICATED_JOB)
+WEB_WAITS = ServiceChange(name="web", is_waiting=True)
+DB_CHANGED = ServiceChange(name="db", before=1, is_waiting=False)
+UPDATE = StackUpdate(state=UpdateState.UPDATING, revision=1, services=(WEB_WAITS, DB_CHANGED))
+ROLLOUT = UpdateStatus(
+    state=UpdateState.COMPLETED, revision=1, base_revision=1, policy=UpdatePolicy(), started_at_ns=0
+)
+NO_NODE = Cause(code=ProblemCode.NO_NODE)
+
+
+def db_task(slot: int, state: TaskState, node_id: str | None = "n1", **status: Any) -> Task:
+    return task(
+        f"t{slot}",
+        slot=slot,
+        service_id=ServiceId("db"),
+        node_id=None if node_id is None else NodeId(node_id),
+        status=TaskStatus(state=state, **status),
+    )
+
+
+def make_checker(
+    *rows: Object, condition: Condition = Condition.HEALTHY, required: bool = True
+) -> DependencyChecker:
+    """Return a checker for an update in which web waits for db, before any deadline."""
+    edge = Dependency(service="web", on="db", condition=condition, is_required=required)
+    stack = make_stack(spec=StackSpec(name="shop", services=(WEB, DB), dependencies=(edge,)))
+    return DependencyChecker(begin(stack, node(), make_revision(DB), *rows), stack, UPDATE, 1)
+
+
+RUNNING = db_task(1, TaskState.RUNNING)
+UNPLACED = db_task(2, TaskState.PENDING, None, cause=NO_NODE)
+STARTED = db_task(1, TaskState.STARTING, start_bound_ns=1)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "is_healthy"),
+    [
+        ((RUNNING, UNPLACED), True),
+        ((RUNNING,), False),
+        ((UNPLACED,), False),
+        ((RUNNING, db_task(2, TaskState.STARTING)), False),
+        ((RUNNING, db_task(2, TaskState.ASSIGNED, cause=NO_NODE)), False),
+        ((RUNNING, db_task(2, TaskState.PENDING, None, cause=Cause())), False),
+        ((RUNNING, replace(UNPLACED, desired_state=DesiredState.SHUTDOWN)), False),
+    ],
+)
+def test_only_unschedulable_slots_are_ignored(tasks: tuple[Task, ...], is_healthy: bool) -> None:
+    checker = make_checker(make_service(DB), *tasks)
+    assert checker.is_done(DB_CHANGED) is is_healthy
+    assert (checker.wait_reason(WEB_WAITS, None) == "") is is_healthy
+
+
+@pytest.mark.parametrize(("revision", "is_done"), [(1, True), (2, False)])
+def test_completed_rollout_counts_only_for_its_revision(revision: int, is_done: bool) -> None:
+    update = replace(ROLLOUT, revision=revision)
+    assert make_checker(make_service(DB, update=update)).is_done(DB_CHANGED) is is_done
+
+
+@pytest.mark.parametrize(
+    ("row", "has_started"),
+    [
+        (RUNNING, True),
+        (STARTED, True),
+        (db_task(1, TaskState.STARTING), False),
+        (db_task(1, TaskState.FAILED, start_bound_ns=1), False),
+        (replace(STARTED, desired_state=DesiredState.SHUTDOWN), False),
+    ],
+)
+def test_started_condition_requires_a_live_task(row: Task, has_started: bool) -> None:
+    checker = make_checker(make_service(DB), row, condition=Condition.STARTED)
+    assert (checker.wait_reason(WEB_WAITS, None) == "") is has_started
+
+
+@pytest.mark.parametrize(
+    ("state", "tasks", "has_started"),
+    [
+        (RunState.COMPLETE, (), True),
+        (RunState.RUNNING, (replace(RUNNING, run=1),), True),
+        (RunState.RUNNING, (), False),
+    ],
+)
+def test_job_has_started_once_it_runs(
+    state: RunState, tasks: tuple[Task, ...], has_started: bool
+) -> None:
+    job = JobStatus(runs=(Run(number=1, revision=1, wanted=1, started_ns=0, state=state),))
+    checker = make_checker(make_service(JOB, job=job), *tasks, condition=Condition.STARTED)
+    assert (checker.wait_reason(WEB_WAITS, None) == "") is has_started
+
+
+@pytest.mark.parametrize("required", [True, False])
+@pytest.mark.parametrize("rows", [(), (make_service(DB, is_removing=True),)])
+def test_removed_dependency_fails_the_update_only_if_required(
+    rows: tuple[Service, ...], required: bool
+) -> None:
+    failure = make_checker(*rows, required=required).failure()
+    assert failure == (("db", "it was removed") if required else None)
+
+
+def test_waiting_change_is_not_done_even_if_the_old_version_is_healthy() -> None:
+    checker = make_checker(make_service(DB), RUNNING, UNPLACED)
+    assert not checker.is_done(replace(DB_CHANGED, is_waiting=True))
+
+
+def test_new_service_is_not_done_until_it_has_run_for_a_moment() -> None:
+    checker = make_checker(make_service(DB), replace(RUNNING, healthy_at_ns=1), UNPLACED)
+    assert not checker.is_done(replace(DB_CHANGED, before=None))
+
+
+def test_deferred_change_cannot_take_a_port_that_is_in_use() -> None:
+    ports = (Port(target=80, published=8080),)
+    tx = begin(make_service(replace(DB, ports=ports), "bank"))
+    specs = {"web": replace(WEB, ports=ports)}
+    assert "8080" in apply_change(tx, make_stack(), specs, WEB_WAITS, lambda: "id")
+    assert tx.is_empty
+
+
+@pytest.mark.parametrize("revision", [1, 2])
+def test_waiting_change_carries_over_only_within_a_revision(revision: int) -> None:
+    stack = make_stack(revision=revision, update=UPDATE)
+    request = DeployStackRequest(request_id="r", spec=stack.spec)
+    update = stack_updates.start_update(begin(stack, make_service(DB)), stack, {}, (), request)
+    assert update.services == (UPDATE.services if revision == 1 else (DB_CHANGED,))
+
+
+@pytest.mark.parametrize(
+    ("spec", "is_checked", "service_revision", "is_restorable"),
+    [(DB, False, 1, False), (DB, False, 9, True), (JOB, False, 9, False), (JOB, True, 9, True)],
+)
+def test_pruned_service_is_restored_unchecked_only_if_its_spec_was_authorized(
+    spec: ServiceSpec, is_checked: bool, service_revision: int, is_restorable: bool
+) -> None:
+    stack = make_stack("shop", spec, revision=2, complete_revision=1)
+    current = make_spec("db", image="app:2")
+    tx = begin(
+        stack,
+        make_stack_revision(stack, is_checked=is_checked),
+        make_service(current, revision=service_revision),
+        make_revision(current, service_revision),
+    )
+    request = DeployStackRequest(request_id="r", spec=stack.spec)
+    update = stack_updates.start_update(tx, stack, {}, ("db",), request)
+    assert update.restorable == (("db",) if is_restorable else ())
+
+
+def test_update_of_a_stack_that_is_being_removed_does_not_advance() -> None:
+    tx = begin(make_stack("shop", WEB, DB, update=UPDATE, is_removing=True))
+    stack_updates.advance(tx, "shop", lambda: "id")
+    assert tx.is_empty
+
+
+@pytest.mark.parametrize(
+    ("services", "update", "is_complete"),
+    [
+        ((make_service(replace(DB, replicas=0), ports=()),), None, True),
+        (
+            (make_service(replace(DB, replicas=0), ports=()),),
+            replace(UPDATE, state=UpdateState.COMPLETED),
+            False,
+        ),
+        ((make_service(DB),), None, False),
+        ((), None, False),
+    ],
+    ids=["converged", "not deployed with Docker", "starting", "empty"],
+)
+def test_docker_revision_is_complete_only_if_its_services_converged(
+    services: tuple[Service, ...], update: StackUpdate | None, is_complete: bool
+) -> None:
+    stack = make_stack("shop", DB, update=update)
+    result = docker_stacks.with_completion(begin(stack, make_revision(DB), *services), stack)
+    assert (result.complete_revision == stack.revision) is is_complete
+
+
+def test_docker_cannot_write_to_a_stack_that_is_being_removed() -> None:
+    tx = begin(make_stack("shop", DB, is_removing=True), make_service(DB))
+    with pytest.raises(CallError, match="still being removed"):
+        docker_stacks.write_spec(tx, "shop", WEB, lambda: "id")
+    docker_stacks.forget_service(tx, "shop", make_service(DB), lambda: "id")
+    assert tx.is_empty
+
+
+def test_docker_does_not_discard_an_active_update() -> None:
+    stack = make_stack("shop", DB, update=UPDATE)
+    tx = begin(stack)
+    docker_stacks.write_spec(tx, "shop", WEB, lambda: "id")
+    assert tx.is_empty
+
+
+@pytest.mark.parametrize(
+    ("is_retained", "state", "is_done"),
+    [
+        (False, UpdateState.PAUSED, False),
+        (True, UpdateState.PAUSED, True),
+        (True, UpdateState.UPDATING, False),
+    ],
+)
+def test_failure_ends_the_wait_only_for_a_service_that_may_fail(
+    is_retained: bool, state: UpdateState, is_done: bool
+) -> None:
+    checker = make_checker(make_service(DB, update=replace(ROLLOUT, state=state, reason="crashed")))
+    assert checker.is_done(replace(DB_CHANGED, is_retained=is_retained)) is is_done
