@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from skep.api import codec
-from skep.cli.commands import backup
+from skep.cli.commands import cluster_backup
 from skep.cli.context import userfile
 from skep.domain.base import ClusterId, Struct
 from skep.domain.identity import Identity, Role
@@ -41,7 +41,7 @@ def steal_root_ca(manager: Machine, folder: Path) -> Authority:
     """Return the CA and its key, extracted from a backup."""
     file = folder / "stolen.skep"
     manager.skep("cluster", "backup", "--unencrypted", str(file))
-    _, database = backup.load(str(file), None)
+    _, database = cluster_backup.load(str(file), None)
     (authority,) = database.tables.all(Authority)
     return authority
 

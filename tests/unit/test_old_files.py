@@ -13,7 +13,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from skep.cli.commands import backup
+from skep.cli.commands import cluster_backup
 from skep.discovery import contexts
 from skep.domain.rows.nodes import Node
 from skep.manager.database.raft.offline import OfflineNode
@@ -73,7 +73,9 @@ def read_archive(directory: Path) -> dict[str, Any]:
     """Read the entire extracted archive with the current code."""
     contents = asyncio.run(read_database(directory))
     [w1] = [row for row in contents["database"]["node"].values() if row.name == "w1"]
-    head, backup_store = backup.load(str(directory / "backup"), str(directory / "passphrase"))
+    head, backup_store = cluster_backup.load(
+        str(directory / "backup"), str(directory / "passphrase")
+    )
     return {
         **contents,
         **read_node_files(directory, contents["config"], w1),

@@ -23,7 +23,7 @@ async def resolve(cluster: Cluster, ref: str) -> str:
     if not is_in_project():
         return ref
     from skep.cli.files.project import read_outline
-    from skep.cli.files.stacks import Sources, stack_paths
+    from skep.cli.files.stack_loading import Sources, stack_paths
 
     try:
         outline = read_outline(Sources(stack_paths((), quiet=True)))

@@ -13,7 +13,7 @@ from skep.cli.cluster import fastpath
 from skep.cli.context import connection_cache
 from skep.cli.options import NameQueryOptions
 from skep.cli.parser.command_line import CompleteOptions
-from skep.cli.parser.users import CompletionOptions
+from skep.cli.parser.user import CompletionOptions
 from skep.errors import ErrorKind, OperationError
 
 # Timeouts for a manager's response, with and without cached names to fall back on.

@@ -13,7 +13,7 @@ import msgspec
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry, userfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.users import (
+from skep.cli.parser.user import (
     ContextCreateOptions,
     ContextDockerHostOptions,
     ContextExportOptions,

@@ -10,7 +10,7 @@ from skep import client
 from skep.build import engine
 from skep.build.pipeline import ImageName, push_with_progress
 from skep.cli.cluster import session
-from skep.cli.cluster.images import reporting
+from skep.cli.cluster.image_progress import reporting
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
     ImageListOptions,

@@ -67,7 +67,7 @@ def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skip
 
 def _project_name(files: Sequence[str]) -> str:
     from skep.cli.files.project import read_outline
-    from skep.cli.files.stacks import Sources, stack_paths
+    from skep.cli.files.stack_loading import Sources, stack_paths
     from skep.cli.project_directory import is_in_project
 
     name = read_outline(Sources(stack_paths(files))).name if files or is_in_project() else ""

@@ -10,7 +10,7 @@ import sys
 
 from skep import client
 from skep.cli.cluster import session
-from skep.cli.commands import recovery, restore, user
+from skep.cli.commands import cluster_restore, disaster_recovery, user
 from skep.cli.commands.autolock import format_unlock_key
 from skep.cli.commands.manual_steps import print_settings, print_start_commands
 from skep.cli.commands.volume import SHARED_TRUST
@@ -90,7 +90,7 @@ def init(options: InitOptions) -> None:
             )
         if restored is not None:
             print("The new cluster was initialized from the backup.")
-            restore.print_manual_steps(restored)
+            cluster_restore.print_manual_steps(restored)
         readiness.forget_exit_reason(machine)
         if not host.start(machine, MANAGER, NETPROXY, AGENT):
             print_start_commands(machine, MANAGER, NETPROXY, AGENT)
@@ -116,7 +116,7 @@ def init(options: InitOptions) -> None:
             await cluster.volumes.enable_shared()
         if options.autolock:
             print(f"\n{format_unlock_key(await cluster.autolock.enable())}")
-        await recovery.follow_if_restored(cluster, restored)
+        await disaster_recovery.follow_if_restored(cluster, restored)
 
     _run_as_manager(machine, script)
 
@@ -189,7 +189,7 @@ def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
 def _load_backup(options: InitOptions) -> ClusterBackup | None:
     """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
-        recovery.reject_destination_flags(options, options.nodes)
+        disaster_recovery.reject_destination_flags(options, options.nodes)
         return None
     if options.default_addr_pool or options.default_addr_pool_mask_length:
         raise Failure(
@@ -204,7 +204,7 @@ def _load_backup(options: InitOptions) -> ClusterBackup | None:
             "restore, run 'skep init' without --restore",
             Exit.REFUSED,
         )
-    return recovery.load(options.restore, options, options.nodes)
+    return disaster_recovery.load(options.restore, options, options.nodes)
 
 
 def _check_not_member(machine: Layout, command: str) -> None:

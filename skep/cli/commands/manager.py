@@ -21,7 +21,7 @@ from skep.cli.parser.cluster import (
     ManagerRemoveOptions,
 )
 from skep.cli.terminal import output
-from skep.cli.views import managers
+from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -155,8 +155,8 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
     snapshot = await cluster.managers.snapshot()
     is_table = options.format == "table" and not options.quiet
     if is_table:
-        print(managers.summary(snapshot), end="\n\n")
-    show(snapshot.managers, managers.STATUS_FIELDS, options)
+        print(manager_status.summary(snapshot), end="\n\n")
+    show(snapshot.managers, manager_status.STATUS_FIELDS, options)
     if is_table:
         for view in snapshot.managers:
             if view.metrics and view.metrics.disk_problem:
@@ -165,7 +165,7 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
         has_leader = any(view.node_id == snapshot.leader_id for view in snapshot.managers)
         if has_leader and (await cluster.info(allow_stale=True)).is_paused:
             output.note(PAUSED_NOTICE)
-    if is_table and (warning := core.even_warning(managers.voters(snapshot.managers))):
+    if is_table and (warning := core.even_warning(manager_status.voters(snapshot.managers))):
         output.note(warning)
 
 

@@ -8,7 +8,7 @@ from skep.cli.cluster import session, storage_notes
 from skep.cli.commands import preview
 from skep.cli.commands.stack import stack_sources
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.files.stacks import check_name, stack_reader
+from skep.cli.files.stack_loading import check_name, stack_reader
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
@@ -58,7 +58,7 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
         if not sources.preview:
             check_name(stack, sources.paths)
         if stack.builds and not options.keep_images:
-            from skep.cli.cluster.images import plan_images, prepare_images
+            from skep.cli.cluster.image_progress import plan_images, prepare_images
 
             if options.no_build:
                 stack = await prepare_images(cluster, stack, no_build=True)

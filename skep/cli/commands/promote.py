@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.cli.cluster import session
 from skep.cli.commands.stack import deploy_and_wait, stack_sources
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.stacks import stack_reader
+from skep.cli.files.stack_loading import stack_reader
 from skep.cli.parser.stack import StackPromoteOptions
 from skep.client import Cluster
 from skep.domain.base import pairs

@@ -103,7 +103,7 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
 def create(options: ServiceCreateOptions) -> None:
     """Create a service, and wait until it has run for the update monitor period."""
     from skep.cli.cluster import service_wait
-    from skep.cli.files.stacks import read_env_files
+    from skep.cli.files.stack_loading import read_env_files
     from skep.cli.spec import flags
 
     # --env takes precedence over --env-file.

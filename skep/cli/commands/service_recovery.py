@@ -8,7 +8,7 @@ import time
 from skep.cli.cluster import deletion, restore_wait, session
 from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.restores import ServiceRecoverOptions
+from skep.cli.parser.volume_restore import ServiceRecoverOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS

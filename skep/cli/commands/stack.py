@@ -9,7 +9,7 @@ from skep import client, stackfile
 from skep.cli.cluster import deletion, selection, service_wait, session, stack_wait, storage_notes
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.files.stacks import (
+from skep.cli.files.stack_loading import (
     Sources,
     check_name,
     raw_stack,
@@ -69,7 +69,7 @@ def deploy(options: StackDeployOptions) -> None:
         elif stack.builds:
             await preview.check_name(cluster, stack.spec.name, options)
         if options.build_only:
-            from skep.cli.cluster.images import build_only
+            from skep.cli.cluster.image_progress import build_only
 
             await build_only(cluster, stack, quiet=options.quiet)
             return
@@ -115,7 +115,7 @@ async def deploy_and_wait(
     """Deploy a stack, print the changes, and wait for it to converge."""
     reuses_images = options.keep_images or promotion is not None
     if stack.builds and not reuses_images:
-        from skep.cli.cluster.images import prepare_images
+        from skep.cli.cluster.image_progress import prepare_images
 
         stack = await prepare_images(cluster, stack, no_build=options.no_build, quiet=options.quiet)
     spec = stack.spec

@@ -7,7 +7,7 @@ import os
 import sys
 from datetime import UTC, datetime
 
-from skep.cli.commands.backup import STDOUT, open_atomic
+from skep.cli.commands.cluster_backup import STDOUT, open_atomic
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.support import SupportBundleOptions

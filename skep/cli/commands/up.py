@@ -55,7 +55,7 @@ def up(options: UpOptions) -> None:
     home = Home(options.cluster)
     if options.file is not None:
         # Read the file first, so that an invalid file starts nothing.
-        from skep.cli.files.stacks import Sources, read_stack
+        from skep.cli.files.stack_loading import Sources, read_stack
 
         existing = home.load()
         engine = options.engine or (PROCESS if existing is None else existing.engine)

@@ -15,7 +15,7 @@ from skep.cli.cluster import session
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
-from skep.cli.parser.users import (
+from skep.cli.parser.user import (
     AuditOptions,
     UserCreateOptions,
     UserLimitOptions,

@@ -183,7 +183,7 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
 
 def backup(options: VolumeBackupOptions) -> None:
     """Save a volume's files as a tar archive."""
-    from skep.cli.commands.backup import open_atomic
+    from skep.cli.commands.cluster_backup import open_atomic
 
     if options.file != STDIO and os.path.lexists(options.file) and not options.overwrite:
         raise Failure(

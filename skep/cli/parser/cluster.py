@@ -11,6 +11,7 @@ from skep.cli.options import (
     Options,
     TimedWaitOptions,
 )
+from skep.cli.parser.disaster_recovery import RecoveryOptions, add_recovery_commands, recovery_flags
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -23,7 +24,6 @@ from skep.cli.parser.options import (
     target,
     waiting,
 )
-from skep.cli.parser.recovery import RecoveryOptions, add_recovery_commands, recovery_flags
 
 
 class LocalStartOptions(LocalClusterOptions, TimedWaitOptions):
@@ -213,7 +213,7 @@ def cluster(cluster: Subparsers) -> None:
     key.switch("-q --quiet", "only print the key")
     _add_backups(cluster)
     text = "recover from lost quorum using a single manager"
-    recover = command(cluster, "recover", "recover.recover", ClusterRecoverOptions, text)
+    recover = command(cluster, "recover", "quorum_recovery.recover", ClusterRecoverOptions, text)
     recover.argument(
         "manager", "MANAGER", "manager of the local cluster to recover from", nargs="?"
     )
@@ -253,7 +253,7 @@ def _add_backups(cluster: Subparsers) -> None:
     backup = command(
         cluster,
         "backup",
-        "backup.create",
+        "cluster_backup.create",
         ClusterBackupOptions,
         "back up the cluster's database to a file",
         target,
@@ -265,9 +265,13 @@ def _add_backups(cluster: Subparsers) -> None:
     backup.switch("--overwrite", "overwrite the file if it exists")
     text = "read the encryption passphrase from a file, or '-' for stdin (default: prompt)"
     backup.value("--passphrase-file", "FILE", text)
-    verify = command(cluster, "verify", "backup.verify", ClusterVerifyOptions, "verify a backup")
+    verify = command(
+        cluster, "verify", "cluster_backup.verify", ClusterVerifyOptions, "verify a backup"
+    )
     text = "create a new cluster from a backup"
-    restore = command(cluster, "restore", "restore.restore", ClusterRestoreOptions, text, waiting)
+    restore = command(
+        cluster, "restore", "cluster_restore.restore", ClusterRestoreOptions, text, waiting
+    )
     verify.argument("file", "FILE")
     restore.argument("file", "FILE", "backup file, or the URL of a backup destination")
     for parser in (verify, restore):

@@ -11,6 +11,7 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
+from skep.cli.parser.disaster_recovery import RecoveryOptions, node_count_flag, recovery_flags
 from skep.cli.parser.options import (
     ANY_BUT_LABELS,
     PRETTY,
@@ -30,7 +31,6 @@ from skep.cli.parser.options import (
     task_filter,
     waiting,
 )
-from skep.cli.parser.recovery import RecoveryOptions, node_count_flag, recovery_flags
 
 
 class NodeSetupOptions(ClusterOptions):

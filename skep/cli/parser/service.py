@@ -34,7 +34,7 @@ from skep.cli.parser.options import (
     wait_only_flags,
     waiting,
 )
-from skep.cli.parser.restores import add_recover_command
+from skep.cli.parser.volume_restore import add_recover_command
 
 QUIET = "suppress progress output"
 

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from skep.cli.views.managers import summary
+from skep.cli.views.manager_status import summary
 from skep.discovery.local import core
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.managers import (

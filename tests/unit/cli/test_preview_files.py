@@ -9,7 +9,7 @@ import pytest
 from skep.build.builder import hide_git
 from skep.cli.commands.stack import stack_sources
 from skep.cli.errors import Failure
-from skep.cli.files.stacks import read_stack
+from skep.cli.files.stack_loading import read_stack
 from skep.cli.parser.stack import StackChangeOptions
 from skep.domain.spec.service import DOCKER
 from skep.stackfile import ParsedStack

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from skep.cli.errors import Failure
-from skep.cli.files.stacks import Sources, read_stack
+from skep.cli.files.stack_loading import Sources, read_stack
 from skep.domain.base import replace
 from skep.domain.spec.service import DOCKER, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from skep.cli.cluster import service_wait
-from skep.cli.commands import recovery, up
+from skep.cli.commands import disaster_recovery, up
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterRestoreOptions
 from skep.client import Cluster
@@ -28,7 +28,7 @@ from skep.manager.orchestration.pause import is_cluster_paused
 
 def restore(options: ClusterRestoreOptions) -> None:
     """Restore a backup to a local cluster, or to the first manager of a multi-machine cluster."""
-    backup = recovery.load(options.file, options)
+    backup = disaster_recovery.load(options.file, options)
     if options.config is not None:
         _restore_first_manager(options.config, backup)
     else:
@@ -64,9 +64,9 @@ def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> Non
 
     async def finish_restore(cluster: Cluster, left_s: float) -> None:
         if backup.destination is not None:
-            await recovery.follow(cluster, detach=options.detach)
+            await disaster_recovery.follow(cluster, detach=options.detach)
             return
-        recovery.print_notices(is_paused=(await cluster.info()).is_paused)
+        disaster_recovery.print_notices(is_paused=(await cluster.info()).is_paused)
         await _restore_node_settings(cluster, database.tables.all(Node))
         lost = [view for view in await cluster.volumes.list() if view.volume.lost]
         _print_lost(view.volume for view in lost)
@@ -158,7 +158,7 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
 def print_manual_steps(backup: ClusterBackup) -> None:
     """Print the commands for restoring volume data and node settings manually."""
     if backup.destination is not None:
-        print(f"  to follow the restore once the cluster is running: {recovery.CONTINUE}")
+        print(f"  to follow the restore once the cluster is running: {disaster_recovery.CONTINUE}")
         return
     restored = build_database(backup, ClusterId(""), 0, time.time_ns())
     _print_lost(restored.tables.all(Volume))
@@ -167,4 +167,4 @@ def print_manual_steps(backup: ClusterBackup) -> None:
             labels = "".join(f" --label-add {shlex.quote(f'{k}={v}')}" for k, v in node.labels)
             state = f" --availability {node.availability.value}"
             print(f"  restore node settings: skep node update{state}{labels} {node.name}")
-    recovery.print_notices(is_paused=is_cluster_paused(restored.tables))
+    disaster_recovery.print_notices(is_paused=is_cluster_paused(restored.tables))

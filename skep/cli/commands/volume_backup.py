@@ -7,7 +7,7 @@ from typing import NamedTuple
 from skep.cli.cluster import session
 from skep.cli.cluster.deletion import confirm
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.backups import BackupListOptions, BackupRemoveOptions, BackupRunOptions
+from skep.cli.parser.volume_backup import BackupListOptions, BackupRemoveOptions, BackupRunOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster, FailedPrecondition

@@ -78,9 +78,11 @@ def _selection(parser: Parser) -> None:
 def add_backup_commands(backup: Subparsers) -> None:
     """Add `skep backup restore`, `verify`, `restores` and `cancel`."""
     text = "restore a volume from a backup, and restart its services"
-    restore = command(backup, "restore", "restores.restore", BackupRestoreOptions, text, target)
+    restore = command(
+        backup, "restore", "volume_restore.restore", BackupRestoreOptions, text, target
+    )
     text = "restore a backup into a scratch volume, and check it"
-    verify = command(backup, "verify", "restores.verify", BackupVerifyOptions, text, target)
+    verify = command(backup, "verify", "volume_restore.verify", BackupVerifyOptions, text, target)
     for parser in (restore, verify):
         parser.argument("volume", "VOLUME")
         _selection(parser)
@@ -92,9 +94,9 @@ def add_backup_commands(backup: Subparsers) -> None:
     text = "shell command that checks the data (default: x-backup.verify)"
     verify.value("--check", "LINE", text, default="")
     text = "list restores and verifications"
-    command(backup, "restores", "restores.ls", RestoreListOptions, text, listing, target)
+    command(backup, "restores", "volume_restore.ls", RestoreListOptions, text, listing, target)
     text = "cancel a restore, and revert to the previous data"
-    cancel = command(backup, "cancel", "restores.cancel", RestoreCancelOptions, text, target)
+    cancel = command(backup, "cancel", "volume_restore.cancel", RestoreCancelOptions, text, target)
     cancel.argument("ref", "ID")
     cancel.switch("--force", "stop waiting for the node of a restore that is already reverting")
     cancel.switch("-d --detach", "exit immediately instead of waiting")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from skep.cli.commands import backup
+from skep.cli.commands import cluster_backup
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterRecoverOptions
 from skep.cli.terminal import output, passphrase
@@ -156,7 +156,7 @@ def _print_state(name: str, others: str, last_entry: tuple[int, int], store: Sto
     print(f"{name} has all data up to version {database.version}:")
     print(f"  last write  {last:%Y-%m-%d %H:%M:%S %z}")
     print("  last entry  term {}, index {}".format(*last_entry))
-    print(f"  objects     {backup.summarize_contents(database)}")
+    print(f"  objects     {cluster_backup.summarize_contents(database)}")
     print(f"Later writes that reached only {others} will be lost.")
 
 

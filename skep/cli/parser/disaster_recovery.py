@@ -47,6 +47,14 @@ def add_recovery_commands(cluster: Subparsers) -> None:
     """Add `skep cluster continue-restore` and `resume`."""
     text = "follow a restore from a destination, and retry failed steps"
     options = ContinueRestoreOptions
-    command(cluster, "continue-restore", "recovery.retry", options, text, node_count_flag, target)
+    command(
+        cluster,
+        "continue-restore",
+        "disaster_recovery.retry",
+        options,
+        text,
+        node_count_flag,
+        target,
+    )
     text = "resume schedules and notifications after a restore"
-    command(cluster, "resume", "recovery.resume", ResumeOptions, text, target)
+    command(cluster, "resume", "disaster_recovery.resume", ResumeOptions, text, target)

@@ -9,10 +9,10 @@ from datetime import datetime
 
 from skep import client
 from skep.cli.cluster import service_wait, session
-from skep.cli.commands import backup
+from skep.cli.commands import cluster_backup
 from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.recovery import ContinueRestoreOptions, RecoveryOptions, ResumeOptions
+from skep.cli.parser.disaster_recovery import ContinueRestoreOptions, RecoveryOptions, ResumeOptions
 from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS
@@ -44,7 +44,7 @@ def load(source: str, options: RecoveryOptions, nodes: int | None = None) -> Clu
     """Read and validate a backup without writing anything. Raises Failure or OperationError."""
     if not is_destination(source):
         reject_destination_flags(options, nodes)
-        return ClusterBackup(backup.load(source, options.passphrase_file)[1])
+        return ClusterBackup(cluster_backup.load(source, options.passphrase_file)[1])
     from skep.cli.spec.destinations import read_credentials, read_endpoint
     from skep.machine.recovery import check_worker_access, fetch_database
 

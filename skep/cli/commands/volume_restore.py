@@ -7,7 +7,7 @@ import time
 
 from skep.cli.cluster import deletion, restore_wait, session
 from skep.cli.commands.logs import parse_at
-from skep.cli.parser.restores import (
+from skep.cli.parser.volume_restore import (
     BackupRestoreOptions,
     BackupVerifyOptions,
     RestoreCancelOptions,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
-from skep.cli.parser import restores
+from skep.cli.parser import volume_restore
 from skep.cli.parser.backup_policy import add_policy_commands
 from skep.cli.parser.destinations import destination
 from skep.cli.parser.options import Subparsers, command, listing, stale, target
@@ -35,16 +35,18 @@ def backup(backup: Subparsers) -> None:
     destination(backup)
     add_policy_commands(backup)
     flags = listing, target, stale
-    ls = command(backup, "ls", "backups.ls", BackupListOptions, "list backups", *flags)
+    ls = command(backup, "ls", "volume_backup.ls", BackupListOptions, "list backups", *flags)
     text = "show each volume's backup schedule and problems"
-    status = command(backup, "status", "backups.status", BackupListOptions, text, *flags)
-    run = command(backup, "run", "backups.run", BackupRunOptions, "back up volumes now", target)
+    status = command(backup, "status", "volume_backup.status", BackupListOptions, text, *flags)
+    run = command(
+        backup, "run", "volume_backup.run", BackupRunOptions, "back up volumes now", target
+    )
     for parser in (ls, status, run):
         text = "a volume, service or stack, or 'cluster' (default: all)"
         parser.argument("name", "NAME", text, nargs="?", default="")
     run.switch("--check", "also read all earlier backups, to detect corruption")
     run.switch("-d --detach", "exit immediately instead of waiting")
-    restores.add_backup_commands(backup)
-    rm = command(backup, "rm", "backups.rm", BackupRemoveOptions, "delete backups", target)
+    volume_restore.add_backup_commands(backup)
+    rm = command(backup, "rm", "volume_backup.rm", BackupRemoveOptions, "delete backups", target)
     rm.refs("ID")
     rm.switch("-f --force", "do not prompt for confirmation")
