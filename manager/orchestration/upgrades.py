@@ -11,7 +11,6 @@ from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeDescription, Nod
 from skep.domain.rows.reboots import Reboot
 from skep.explain.text import format_duration
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.features import is_upgraded
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -46,8 +45,7 @@ def acquire_lease(tx: Transaction, node_id: NodeId, release: str) -> NodeUpgrade
     """Record that a node is about to install a release. Raises CallError during a reboot."""
     require_no_reboot(tx)
     lease = NodeUpgrade(release=release, expires_at_ns=tx.now_ns + LEASE_NS)
-    # Older managers would drop the field, and reboots are rejected until they are upgraded.
-    if is_upgraded(tx) and (node := tx.get(Node, node_id)) is not None:
+    if (node := tx.get(Node, node_id)) is not None:
         tx.update(replace(node, upgrade=lease))
     return lease
 

@@ -1,7 +1,7 @@
 """Size budgets for every field that a worker can send, enforced by `codec.decode`.
 
-The budgets are just large enough for a large node, including one that runs an older agent. They are
-kept low because decoding a message blocks the manager's event loop.
+The budgets are just large enough for a large node. They are kept low because decoding a message
+blocks the manager's event loop.
 
 Consumers still validate the format of each value and may store less of it. A truncated value is one
 that the worker could have sent anyway, so truncation cannot be used to bypass validation.

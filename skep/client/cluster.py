@@ -12,7 +12,6 @@ from skep.client import streams
 from skep.client.autolock import Autolock
 from skep.client.budgets import Budgets, budget_waits
 from skep.client.calls import Caller
-from skep.client.compatibility import encode_node_timeout
 from skep.client.convergence import Refs, ServiceWaiter, drain_text
 from skep.client.env import ClientEnv
 from skep.client.errors import ClientError, NotConverged, OutcomeUnknown, Unavailable
@@ -28,7 +27,7 @@ from skep.client.runs import Runs
 from skep.client.stacks import Stacks
 from skep.client.storage import Configs, Registries, Secrets, Volumes
 from skep.client.users import Users
-from skep.domain.base import TaskId
+from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.control import (
     GetClusterRequest,
     GetClusterResponse,
@@ -251,13 +250,12 @@ class Cluster:
 
         Raises:
             InvalidArgument: `node_timeout_s` is out of range.
-            FailedPrecondition: `node_timeout_s` is set, and not all managers have been upgraded.
             PermissionDenied: The caller is not an admin.
         """
         request = UpdateClusterRequest(
             request_id=self._caller.ids.new_id(),
             processes=processes,
-            node_timeout_ns=await encode_node_timeout(self._caller, node_timeout_s),
+            node_timeout_ns=None if node_timeout_s is None else int(node_timeout_s * SECOND_NS),
         )
         return await self._caller.call("UpdateCluster", request, ClusterRow)
 

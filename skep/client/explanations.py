@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from skep.client import conflicts, slowness
 from skep.client.calls import Caller
-from skep.client.errors import NotFound, Unsupported
+from skep.client.errors import NotFound
 from skep.client.history import History
 from skep.client.images import Images
 from skep.client.objects import Networks, Nodes, Services, Tasks
@@ -16,8 +16,7 @@ from skep.domain.crashes import CrashFinder
 from skep.domain.messages.control import ServiceView, StackView
 from skep.domain.rows.images import Image, image_users
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Revision, Task
-from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.objects import Task
 from skep.domain.stackstatus import is_settled
 from skep.explain import encryption, releases
 from skep.explain.images import find_lost_copies
@@ -40,7 +39,7 @@ async def fetch_diagnosis_input(caller: Caller, ref: str, cli_flags: str = "") -
         view=view,
         tasks=service_tasks,
         nodes=nodes,
-        revisions=await _fetch_revisions(services, view),
+        revisions=await services.history(view.service.id),
         extra_findings=(
             *route_findings,
             *await _fetch_encryption_findings(caller, view, nodes),
@@ -71,7 +70,7 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
                 tasks=tasks.get(view.service.id, ()),
                 nodes=nodes,
                 # The diagnosis of a healthy service does not mention revisions.
-                revisions=() if is_settled(view) else await _fetch_revisions(services, view),
+                revisions=() if is_settled(view) else await services.history(view.service.id),
                 extra_findings=(
                     *conflicts.route_findings(shadowed, view.service.name),
                     *_image_findings(view, images, nodes),
@@ -113,9 +112,7 @@ async def _fetch_regressions(
     """Return the crashes and HTTP errors that can be attributed to a release."""
     services = {item.service.name: item.service for item in view.services}
     nodes_by_id = {str(node.id): node for node in nodes}
-    revisions: Sequence[StackRevision] = ()
-    with contextlib.suppress(Unsupported):
-        revisions = await Stacks(caller).history(view.stack.id)
+    revisions = await Stacks(caller).history(view.stack.id)
     origins = {name: releases.find_introduction(revisions, row) for name, row in services.items()}
     findings = []
     for name, release in origins.items():
@@ -157,13 +154,6 @@ async def _find_service(services: Services, tasks: Tasks, ref: str) -> ServiceVi
         with contextlib.suppress(NotFound):
             return await services.get((await tasks.get(ref)).service_id)
         raise
-
-
-async def _fetch_revisions(services: Services, view: ServiceView) -> tuple[Revision, ...]:
-    # Older clusters do not store revisions. The rest of the diagnosis works without them.
-    with contextlib.suppress(Unsupported):
-        return await services.history(view.service.id)
-    return ()
 
 
 async def _fetch_images(caller: Caller, views: Iterable[ServiceView]) -> tuple[Image, ...]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from skep.client.calls import ResourceClient
-from skep.client.errors import Unsupported
 from skep.domain.messages.joining import (
     AuthorityView,
     GetAuthorityRequest,
@@ -61,12 +60,9 @@ class Membership(ResourceClient):
             PermissionDenied: The caller is not an admin.
         """
         request = CheckPromotionRequest(ref=ref)
-        try:
-            response = await self._caller.call(
-                "CheckPromotion", request, CheckPromotionResponse, service=SERVICE
-            )
-        except Unsupported:
-            return ("skipped the connectivity checks, because a manager runs an earlier release",)
+        response = await self._caller.call(
+            "CheckPromotion", request, CheckPromotionResponse, service=SERVICE
+        )
         return response.warnings
 
     async def set_role(self, ref: str, role: NodeRole) -> Node:

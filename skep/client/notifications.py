@@ -34,7 +34,7 @@ class Notifications(ResourceClient):
         Raises:
             InvalidArgument: The URL or the name is invalid.
             AlreadyExists: Another channel has this name or URL.
-            FailedPrecondition: There are too many channels, or a manager runs an older version.
+            FailedPrecondition: There are too many channels.
         """
         request = AddChannelRequest(
             request_id=self._caller.ids.new_id(), url=url, name=name, heartbeat=heartbeat

@@ -20,14 +20,12 @@ from typing import TYPE_CHECKING
 
 from skep.client import execution, forwarding
 from skep.client.calls import ResourceClient
-from skep.client.compatibility import check_spec_support, encode_node_timeout
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
 from skep.client.execution import ExecResult, Execution
 from skep.client.forwarding import Connection
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.control import (
-    SPEC_LEVEL,
     AbortServiceRequest,
     AcceptDuplicateRequest,
     CreateNetworkRequest,
@@ -201,7 +199,6 @@ class Nodes(ResourceClient):
             NotFound: The node does not exist.
             InvalidArgument: A label is invalid, `node_timeout_s` is out of range, or
                 `job_deadline_s` is negative or the node is not drained.
-            FailedPrecondition: `node_timeout_s` is set, and not all managers have been upgraded.
             Conflict: The node has changed since `version`.
             PermissionDenied: The caller is not an admin.
 
@@ -217,7 +214,7 @@ class Nodes(ResourceClient):
             labels_set=pairs(labels_set or {}),
             labels_removed=labels_removed,
             job_deadline_ns=None if job_deadline_s is None else int(job_deadline_s * SECOND_NS),
-            node_timeout_ns=await encode_node_timeout(self._caller, node_timeout_s),
+            node_timeout_ns=None if node_timeout_s is None else int(node_timeout_s * SECOND_NS),
         )
         return await self._caller.call("UpdateNode", request, Node)
 
@@ -406,7 +403,6 @@ class Services(ResourceClient):
         request = CreateServiceRequest(
             request_id=self._caller.ids.new_id(), spec=spec, resolve_image=resolve_image
         )
-        await check_spec_support(self._caller, [spec])
         return await self._caller.call("CreateService", request, Service)
 
     async def run(  # noqa: PLR0913 - each is a setting that most services have
@@ -491,9 +487,7 @@ class Services(ResourceClient):
             spec=spec,
             version=version,
             resolve_image=resolve_image,
-            spec_level=SPEC_LEVEL,
         )
-        await check_spec_support(self._caller, [spec])
         return await self._caller.call("UpdateService", request, Service)
 
     async def change(
@@ -795,14 +789,12 @@ class Tasks(ResourceClient):
             allow_stale=allow_stale,
             page_size=TASK_PAGE_SIZE,
         )
-        # Deduplicate by ID: an older manager returns all tasks in response to the second page
-        # request.
-        tasks: dict[str, Task] = {}
+        tasks: list[Task] = []
         while True:
             page = await self._caller.call("ListTasks", request, ListTasksResponse)
-            tasks.update((task.id, task) for task in page.tasks)
+            tasks += page.tasks
             if not page.next_page_token:
-                return tuple(tasks.values())
+                return tuple(tasks)
             request = replace(request, page_token=page.next_page_token)
 
     async def remove(self, ref: str) -> RemoveResponse:
@@ -1087,8 +1079,7 @@ class Networks(ResourceClient):
             NotFound: The network does not exist.
             InvalidArgument: A subnet is invalid.
             FailedPrecondition: A subnet overlaps with addresses in use, the network has too many
-                subnets, is the ingress network or is being removed, or a node runs an older
-                version.
+                subnets, is the ingress network or is being removed.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """

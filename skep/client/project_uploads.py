@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from skep.client.calls import Caller
-from skep.client.errors import Unsupported
 from skep.client.storage import Secrets
 from skep.domain import bundles
 from skep.domain.base import replace
@@ -15,23 +14,11 @@ from skep.domain.spec.storage import SecretSpec
 
 
 async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackResponse:
-    """Request a plan, without sending the content of project paths.
-
-    Raises:
-        Unsupported: The managers would mistake project paths for host paths.
-    """
+    """Request a plan, without sending the content of project paths."""
     spec = request.deploy.spec
     paths = tuple(replace(local, bundle=b"") for local in spec.local_paths)
     deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
-    plan = await caller.call("PlanStack", replace(request, deploy=deploy), PlanStackResponse)
-    mounts = (mount for service in spec.services for mount in service.task.run.mounts)
-    names = {local.path for local in paths}
-    if not plan.mounts and any(mount.project and mount.project.path in names for mount in mounts):
-        raise Unsupported(
-            "the managers are too old to ship relative mounts such as './data'; upgrade them, or "
-            "use named volumes, configs and absolute paths"
-        )
-    return plan
+    return await caller.call("PlanStack", replace(request, deploy=deploy), PlanStackResponse)
 
 
 async def upload_content(caller: Caller, request: PlanStackRequest) -> StackSpec:

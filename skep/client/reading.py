@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-
 from skep.client.cluster import Cluster
-from skep.client.errors import Unsupported
 from skep.domain.base import replace
 from skep.explain.changes import AnyRow
 
@@ -18,10 +15,8 @@ async def read_all(cluster: Cluster) -> tuple[int, list[AnyRow]]:
     rows: list[AnyRow] = [*nodes.nodes, *await cluster.stacks.list()]
     rows += [view.service for view in await cluster.services.list()]
     rows += await cluster.tasks.list(all=True)
-    with contextlib.suppress(Unsupported):
-        rows += [view.network for view in await cluster.networks.list()]
-    with contextlib.suppress(Unsupported):
-        rows += [view.config for view in await cluster.configs.list()]
-        # Omit each secret's list of services, as watch events do.
-        rows += [replace(view, services=()) for view in await cluster.secrets.list()]
+    rows += [view.network for view in await cluster.networks.list()]
+    rows += [view.config for view in await cluster.configs.list()]
+    # Omit each secret's list of services, as watch events do.
+    rows += [replace(view, services=()) for view in await cluster.secrets.list()]
     return nodes.version, rows

@@ -34,7 +34,7 @@ class Rebalancing(ResourceClient):
             The first 200 moves, and the services that cannot be moved.
 
         Raises:
-            FailedPrecondition: A reboot is in progress, or not all managers have been upgraded.
+            FailedPrecondition: A reboot is in progress.
         """
         request = PlanRebalanceRequest()
         return await self._caller.call("PlanRebalance", request, PlanRebalanceResponse)
@@ -121,7 +121,6 @@ class Rebalancing(ResourceClient):
 
         Raises:
             InvalidArgument: `interval_s` is not between 10 seconds and 24 hours.
-            FailedPrecondition: Not all managers have been upgraded.
         """
         # On the wire, 0 disables the mode. The manager must reject it as an interval instead.
         interval_ns = max(int(interval_s * SECOND_NS), 1) if enabled else 0

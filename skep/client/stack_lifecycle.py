@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 
 from skep.client.calls import ResourceClient
-from skep.client.errors import InvalidArgument, Unsupported
 from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
 
 
@@ -68,18 +66,6 @@ class StackLifecycle(ResourceClient):
             FailedPrecondition: The stack is being updated, or a named service is a job.
         """
         return await self._change_services("RestartStack", ref, services)
-
-    async def _check_partial_deploys(self) -> None:
-        """Raise Unsupported if the managers would mistake some services for the whole stack."""
-        try:
-            # This method was added together with partial deploys, and rejects an empty name.
-            with contextlib.suppress(InvalidArgument):
-                await self._change_services("StartStack", "", ())
-        except Unsupported:
-            raise Unsupported(
-                "the managers are too old to deploy selected services; upgrade them, or deploy the "
-                "whole stack"
-            ) from None
 
     async def _change_services(
         self, method: str, ref: str, services: Sequence[str]

@@ -9,7 +9,6 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, TypeVar
 
 from skep.client.budgets import budget_waits
-from skep.client.compatibility import check_spec_support
 from skep.client.errors import (
     BuildFailed,
     ClientError,
@@ -18,7 +17,6 @@ from skep.client.errors import (
     NotFound,
     OutcomeUnknown,
     Unavailable,
-    Unsupported,
 )
 from skep.client.images import Images
 from skep.client.objects import Nodes
@@ -29,12 +27,10 @@ from skep.client.wait import StackWaiter
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, Struct, pairs, replace
 from skep.domain.messages.control import (
-    SPEC_LEVEL,
     DeployStackRequest,
     DeployStackResponse,
     GetClusterRequest,
     GetClusterResponse,
-    GetRequest,
     ListServicesRequest,
     ListServicesResponse,
     ListStackRevisionsRequest,
@@ -53,7 +49,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
-from skep.domain.stackhistory import default_rollback_target, with_outcomes
+from skep.domain.stackhistory import default_rollback_target
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.stacks import no_rollback_target
 
@@ -183,7 +179,6 @@ class Stacks(StackLifecycle):
                 or image is unusable, or a preview uses an unapproved external resource.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
-            Unsupported: The managers are too old to isolate the preview.
 
         Example:
             response = await cluster.stacks.deploy(spec, prune=True)
@@ -204,46 +199,15 @@ class Stacks(StackLifecycle):
             message=message,
             git_commit=git_commit,
             is_dirty=is_dirty,
-            spec_level=SPEC_LEVEL,
         )
-        if keep_images or promotion is not None:
+        plan = PlanStackRequest(deploy=request, configs=tuple(configs), secrets=tuple(secrets))
+        if (configs or secrets) and (keep_images or promotion is not None or preview is not None):
             # A rejected deploy must not leave configs and secrets behind.
             dry_run = replace(request, resolve_image=ResolveImage.NEVER)
-            await self._plan(
-                PlanStackRequest(deploy=dry_run, configs=tuple(configs), secrets=tuple(secrets))
-            )
-        await check_spec_support(self._caller, spec.services)
-        if partial:
-            await self._check_partial_deploys()
-        if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
-            await self._check_preview(request, configs, secrets)
-        plan = PlanStackRequest(deploy=request, configs=tuple(configs), secrets=tuple(secrets))
+            await request_plan(self._caller, replace(plan, deploy=dry_run))
         spec = await upload_content(self._caller, plan)
         request = replace(request, spec=await write_files(self._caller, spec, configs, secrets))
-        response = await self._caller.call("DeployStack", request, DeployStackResponse)
-        if preview is not None and response.stack.preview is None:
-            note = "the managers are too old to check that the preview is isolated; upgrade them"
-            return replace(response, preview_notes=(note,))
-        return response
-
-    async def _check_preview(
-        self,
-        deploy: DeployStackRequest,
-        configs: Sequence[ConfigSpec],
-        secrets: Sequence[SecretSpec],
-    ) -> None:
-        """Dry-run a preview deploy before creating its configs and secrets.
-
-        This keeps a rejected preview from leaving configs and secrets behind. It also detects Skep
-        0.2.0 managers, which would deploy the preview without isolation.
-        """
-        deploy = replace(deploy, resolve_image=ResolveImage.NEVER)
-        request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
-        plan = await request_plan(self._caller, request)
-        if not plan.is_isolated:
-            raise Unsupported(
-                "the managers are too old to isolate a preview from production; upgrade them first"
-            )
+        return await self._caller.call("DeployStack", request, DeployStackResponse)
 
     async def deploy_file(  # noqa: PLR0913 - each is a choice of its own
         self,
@@ -294,7 +258,6 @@ class Stacks(StackLifecycle):
                 or image is unusable, or a preview uses an unapproved external resource.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
-            Unsupported: The managers are too old to isolate the preview.
 
         Example:
             response = await cluster.stacks.deploy_file("compose.yaml", env={"TAG": "1.4"})
@@ -543,16 +506,9 @@ class Stacks(StackLifecycle):
             preview=preview,
             keep_images=keep_images,
             promotion=promotion,
-            spec_level=SPEC_LEVEL,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
-        return await self._plan(request)
-
-    async def _plan(self, request: PlanStackRequest) -> PlanStackResponse:
-        plan = await request_plan(self._caller, request)
-        if (request.deploy.keep_images or request.deploy.promotion) and not plan.reuses_images:
-            raise Unsupported("the managers are too old to keep or promote images; upgrade them")
-        return plan
+        return await request_plan(self._caller, request)
 
     async def promote(
         self,
@@ -582,7 +538,6 @@ class Stacks(StackLifecycle):
             FailedPrecondition: The source is being rolled out or has failed, a stack is a preview,
                 or a built service of the target has no counterpart.
             PermissionDenied: The caller cannot access the source or deploy the target.
-            Unsupported: The managers are too old.
         """
         return await self.deploy(
             StackSpec(name=target),
@@ -610,8 +565,7 @@ class Stacks(StackLifecycle):
         response = await self._caller.call(
             "ListStackRevisions", request, ListStackRevisionsResponse
         )
-        # Skep 0.2.0 does not report outcomes.
-        return with_outcomes(response.revisions)
+        return response.revisions
 
     async def rollback(
         self, ref: str, revision: int | None = None, *, force: bool = False, message: str = ""
@@ -658,7 +612,6 @@ class Stacks(StackLifecycle):
                     reject_downgrade=not force,
                     rollback_to=revision,
                     message=message,
-                    spec_level=SPEC_LEVEL,
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
         numbers = ", ".join(str(row.number) for row in revisions) or "none"
@@ -728,31 +681,14 @@ class Stacks(StackLifecycle):
         Raises:
             NotFound: The stack does not exist.
         """
-
-        async def call(method: str, request: Struct, kind: type[S]) -> S:
-            return await self._caller.call(method, request, kind, deadline_s=deadline_s)
-
         request = ListServicesRequest(stack=ref, allow_stale=allow_stale, include_stacks=True)
-        response = await call("ListServices", request, ListServicesResponse)
-        if response.stacks:
-            groups = stackstatus.group_by_stack(response.services)
-            views = (
-                replace(view, services=tuple(groups.get(view.stack.id, ())))
-                for view in response.stacks
-            )
-            return replace(response, stacks=tuple(views))
-        # Either there are no stacks, or the manager runs Skep 0.2.0, which does not report stack
-        # status.
-        if ref is None:
-            listing = ListStacksRequest(allow_stale=allow_stale)
-            stacks = (await call("ListStacks", listing, ListStacksResponse)).stacks
-        else:
-            stacks = (await call("GetStack", GetRequest(ref=ref, allow_stale=allow_stale), Stack),)
-        if stacks:
-            # As on the manager, the services must be at least as recent as their stacks.
-            response = await call("ListServices", request, ListServicesResponse)
+        response = await self._caller.call(
+            "ListServices", request, ListServicesResponse, deadline_s=deadline_s
+        )
         groups = stackstatus.group_by_stack(response.services)
-        views = (stackstatus.evaluate(stack, groups.get(stack.id, ())) for stack in stacks)
+        views = (
+            replace(view, services=tuple(groups.get(view.stack.id, ()))) for view in response.stacks
+        )
         return replace(response, stacks=tuple(views))
 
     async def why(self, ref: str, *, cli_flags: str = "") -> StackDiagnosis:
@@ -851,12 +787,3 @@ class Stacks(StackLifecycle):
                 secrets.
         """
         return await self._remove("RemoveStack", ref)
-
-
-def _may_share_data_or_traffic(spec: StackSpec) -> bool:
-    """Return whether a stack has a mount or an external network."""
-    declared = {network.name for network in spec.networks}
-    return any(
-        service.task.run.mounts or any(use.network not in declared for use in service.task.networks)
-        for service in spec.services
-    )

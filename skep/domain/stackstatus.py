@@ -1,7 +1,6 @@
 """Computes a `StackView` from a stack and the status of its services.
 
-Managers compute the view, and every front end displays it. A client computes it itself only if the
-manager runs Skep 0.2.0, which does not send views.
+Managers compute the view, and every front end displays it.
 
 While the stack's update is active, or if it has failed, the update determines the verdict. After
 the update has completed, problems that the updater tolerated are reported as warnings, so that a

@@ -42,10 +42,8 @@ async def build_listing(
     specs = await _specs(cluster, tasks, allow_stale=allow_stale)
     networks: dict[str, str] = {}
     if any(task.attachments for task in tasks):
-        # Older clusters do not support networks.
-        with contextlib.suppress(client.Unsupported):
-            views = await cluster.networks.list(allow_stale=allow_stale)
-            networks = {view.network.id: view.network.name for view in views}
+        views = await cluster.networks.list(allow_stale=allow_stale)
+        networks = {view.network.id: view.network.name for view in views}
     ordered = sort_tasks(tasks)
     return listing(ordered, fields(ordered, nodes, specs, networks, no_trunc=no_trunc))
 
@@ -53,8 +51,8 @@ async def build_listing(
 async def _specs(cluster: Cluster, tasks: Iterable[Task], *, allow_stale: bool) -> Specs:
     specs = {}
     for service_id in dict.fromkeys(task.service_id for task in tasks):
-        # The service may have been removed, and older clusters do not retain revisions.
-        with contextlib.suppress(client.NotFound, client.Unsupported):
+        # The service may have been removed.
+        with contextlib.suppress(client.NotFound):
             revisions = await cluster.services.history(service_id, allow_stale=allow_stale)
             ports: Sequence[Port] = ()
             if any(

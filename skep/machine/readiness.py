@@ -10,7 +10,7 @@ from skep.api import codec
 from skep.discovery.layout import NETPROXY, Layout
 from skep.domain.messages.attach import EXIT_REASON_FILE, StatusRequest, StatusResponse
 from skep.domain.rows.datapaths import CheckPathsRequest, PathCheck, PathState
-from skep.errors import CallError, Code, ErrorKind, OperationError, Rejected
+from skep.errors import CallError, ErrorKind, OperationError, Rejected
 from skep.netproxy.adapters.options import parse_options
 from skep.rpc.transport import GrpcTransport
 
@@ -105,9 +105,7 @@ async def _query(paths: Layout) -> StatusResponse | None:
     try:
         data = await channel.call(STATUS, codec.encode(StatusRequest()), deadline_s=CALL_DEADLINE_S)
         return codec.decode(StatusResponse, data)
-    except CallError as error:
-        if error.code is Code.UNIMPLEMENTED:
-            return StatusResponse(problems=("netproxy runs an earlier release; restart it",))
+    except CallError:
         return None
     finally:
         await channel.close()

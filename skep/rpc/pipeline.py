@@ -96,11 +96,6 @@ class _PipelinedChannel:
             raise CallError(
                 Code.DEADLINE_EXCEEDED, f"{self._address}: timed out waiting for a response"
             ) from None
-        except CallError as error:
-            if error.code is not Code.UNIMPLEMENTED:
-                raise
-        # Older managers accept only Control calls on the stream.
-        return await self._channel.call(method, request, deadline_s=deadline - clock.now())
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         return await self._channel.open(method, deadline_s=deadline_s)
@@ -134,7 +129,7 @@ class _PipelinedChannel:
 async def _open_link_stream(link: Channel, deadline_s: float) -> Stream | None:
     """Open a stream on a link and wait for the manager's initial empty frame.
 
-    Return None if it does not arrive. Older managers do not serve this stream.
+    Return None if it does not arrive.
     """
     is_served = False
     try:

@@ -7,7 +7,7 @@ import ipaddress
 import shlex
 
 from skep.client import Cluster
-from skep.client.errors import PermissionDenied, Unsupported
+from skep.client.errors import PermissionDenied
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeRole
 from skep.explain.drains import NAMED_LIMIT, budgets_text, without_routers
@@ -51,7 +51,7 @@ async def availability(cluster: Cluster, params: Params) -> Plan:
         effects.append("the ingress router will keep running")
     effects += filter(None, [budgets_text(node, tasks, views)])
     if target is Availability.DRAIN:
-        with contextlib.suppress(PermissionDenied, Unsupported):
+        with contextlib.suppress(PermissionDenied):
             effects += await cluster.moves.plan_drain([node.id])
     if target is Availability.DRAIN and running_jobs:
         limit_ns = JOB_DEADLINE_NS if deadline_s is None else deadline_s * SECOND_NS

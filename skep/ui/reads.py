@@ -7,10 +7,9 @@ from collections.abc import Sequence
 import msgspec
 
 from skep.client import Cluster
-from skep.client.errors import InvalidArgument
 from skep.domain.base import SECOND_NS, Struct
 from skep.domain.members import find_leader
-from skep.domain.messages.history import GetHistoryResponse, HistoryOf
+from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
@@ -321,13 +320,7 @@ async def history(cluster: Cluster, params: Params) -> dict[str, object]:
         raise BadRequest(f"unknown history type {require_str(params, 'of')[:20]!r}") from None
     names = (require_str(params, "ref"),) if params.get("ref") else ()
     since_s, step_s = optional_int(params, "since") or 3600, optional_int(params, "step") or 60
-    try:
-        response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
-    except InvalidArgument:
-        # A leader of release 0.2.0 rejects these kinds, which must not hide the other charts.
-        if kind not in (HistoryOf.PROTOCOLS, HistoryOf.REVISIONS):
-            raise
-        response = GetHistoryResponse(first_s=0, step_s=step_s)
+    response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
     measures = str(params.get("measures", "")).split(",")
     series_by_name: dict[str, dict[str, tuple[float, ...]]] = {}
     is_redundant = kind is HistoryOf.PROTOCOLS and not has_other_protocols(response.series)

@@ -5,15 +5,12 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 from tests.support.local_cluster import eventually
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
-from tests.topologies.test_exposure import install_previous_release
 
 REFUSED = 5
 SOON_S = 90.0
@@ -228,21 +225,3 @@ def test_own_vpn_works_and_its_port_conflict_is_named(topology: Topology) -> Non
     m1.deploy("db", stack)
     assert [row["node"] for row in m1.rows("service", "ps", "db_db")].count("w1") == 1
     assert conflict not in m1.skep("node", "inspect", "w1", "m1")
-
-
-def test_checks_are_skipped_visibly_with_the_previous_release(
-    topology: Topology, tmp_path: Path
-) -> None:
-    m1, w1 = topology.add_server("m1"), topology.add_server("w1")
-    m1.python = install_previous_release(tmp_path / "release")
-    m1.skep("init")
-    join = join_words(m1)
-    with holding(w1, 7415):
-        check_rejected(w1, *join, saying="TCP port 7415 is in use")
-    assert "runs an earlier release" in check_succeeds(w1, *join)
-    w1.skep("leave")
-
-    # Now only netproxy is old.
-    m1.python = sys.executable
-    m1.shell("systemctl restart skep-manager")
-    assert "skipped the connectivity checks with m1" in check_succeeds(w1, *join_words(m1))

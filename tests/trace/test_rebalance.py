@@ -36,7 +36,6 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.manager.database.store.core.features import mark_upgraded
 from skep.manager.operations.rebalance.actor import Rebalancer
 from skep.manager.operations.rebalance.core import api, steps
 from skep.manager.operations.rebalance.core.planner import Planner
@@ -54,7 +53,6 @@ def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     monkeypatch.setitem(ACTORS, "rebalancer", (create, Writer.ORCHESTRATOR))
     stage = Stage()
     stage.silent_ns = silent_ns
-    stage.store.commit(mark_upgraded)
     stage.register("n1", labels=(("zone", "a"),))
     return stage
 

@@ -31,7 +31,6 @@ from skep.domain.rows.reboots import (
 )
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
-from skep.manager.database.store.core.features import mark_upgraded
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.reboots.core import api, checks, steps
 from skep.manager.orchestration.dispatcher.core.nodes import directive_for, register
@@ -71,7 +70,6 @@ def reconnect(stage: Stage, name: str) -> None:
 
 @pytest.fixture(autouse=True)
 def _machines(stage: Stage) -> None:
-    stage.store.commit(mark_upgraded)
     for name in NAMES:
         boot(stage, name)
 

@@ -19,7 +19,6 @@ from skep.errors import CallError
 from skep.explain.storage import unmounted_volume_notes
 from skep.manager.api.dockerapi.core.services import service_object, spec_index
 from skep.manager.api.dockerapi.core.specs import current_spec
-from skep.manager.database.store.core.features import mark_upgraded
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
 from skep.manager.workloads.resources.core.scaling import apply_decision
@@ -177,7 +176,6 @@ def test_recreated_service_does_not_get_count_of_removed_one() -> None:
 
 
 def test_only_manual_scaling_hides_update_status_from_docker(stage: Stage) -> None:
-    stage.store.commit(mark_upgraded)
     stage.create(spec(autoscale=ON_CPU))
     stage.update(spec(autoscale=ON_CPU, image="next"))
     for _ in range(3):
@@ -191,7 +189,6 @@ def test_only_manual_scaling_hides_update_status_from_docker(stage: Stage) -> No
 
 @pytest.mark.parametrize("before", ["single", "scaled", "scratch", "removed"])
 def test_retained_volume_of_image_prevents_autoscaling(stage: Stage, before: str) -> None:
-    stage.store.commit(mark_upgraded)
     with_retained_volume(stage, 1)
     if before == "scaled":
         scale(stage, 2, "db")
@@ -208,7 +205,6 @@ def test_retained_volume_of_image_prevents_autoscaling(stage: Stage, before: str
 def test_paused_update_does_not_autoscale_previous_single_writer(
     stage: Stage, mounts: tuple[Mount, ...], replicas: int
 ) -> None:
-    stage.store.commit(mark_upgraded)
     stage.create(spec(mounts=mounts))
     stage.run()
     stage.update(spec(image="stateless", autoscale=ON_CPU))
@@ -226,7 +222,6 @@ def test_paused_update_does_not_autoscale_previous_single_writer(
 
 
 def test_anonymous_volume_of_sleeping_service_is_in_use(stage: Stage) -> None:
-    stage.store.commit(mark_upgraded)
     with_retained_volume(stage, 1)
     to_zero = AutoscaleSpec(min_replicas=0, max_replicas=1)
     declared = db(1, mounts=(), autoscale=to_zero, ports=(Port(target=80, published=80),))

@@ -13,10 +13,7 @@ import pytest
 from skep import client
 from skep.cli.errors import Exit as ExitCode
 from skep.client import connect
-from skep.domain.base import replace
 from skep.domain.messages.control import (
-    ListServicesRequest,
-    ListServicesResponse,
     StackStatus,
     StackVerdict,
     StackView,
@@ -177,16 +174,6 @@ def read_web_ui(cluster: InProcessCluster) -> dict[str, Any]:
     return with_client(cluster, read)
 
 
-def omit_stack_views(cluster: InProcessCluster) -> None:
-    """Make the manager respond as Skep 0.2.0 does."""
-
-    def respond(request: ListServicesRequest) -> ListServicesResponse:
-        request = replace(request, include_stacks=False)
-        return cluster.call("ListServices", request, ListServicesResponse)
-
-    cluster.transport.intercept("ListServices", respond)
-
-
 @pytest.mark.parametrize("situation", SITUATIONS.values(), ids=SITUATIONS)
 def test_front_ends_agree(shell: Shell, cluster: InProcessCluster, situation: Situation) -> None:
     exit_code, error = OUTCOMES[situation.verdict]
@@ -224,11 +211,6 @@ def test_front_ends_agree(shell: Shell, cluster: InProcessCluster, situation: Si
         assert type(raised) is error  # noqa: PT017 - some situations raise nothing
     else:
         assert error is None
-
-    view = read_view(cluster)
-    omit_stack_views(cluster)
-    assert read_view(cluster) == view
-    assert shell.skep("stack wait shop --timeout 3s") == exit_code, shell.err
 
 
 def test_timeout_reports_that_the_update_continues(shell: Shell) -> None:

@@ -37,7 +37,7 @@ from skep.domain.rows.nodes import NodeDescription
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import NOT_READY, STORAGE_ATTRIBUTE
-from skep.errors import CallError, Code, Rejected, Retryable
+from skep.errors import CallError, Rejected, Retryable
 from skep.runtime import hostnet, quarantine
 from skep.runtime.env import Channel, Env
 from skep.runtime.routes import find_current_address
@@ -291,7 +291,7 @@ def mount_notes() -> Pairs:
 async def network_notes(env: Env, address: str) -> Pairs:
     """Query netproxy at `address` ("unix:/path") for its node attributes.
 
-    Returns () if `address` is empty or the netproxy version does not report attributes.
+    Returns () if `address` is empty.
     """
     if not address:
         return ()
@@ -336,12 +336,7 @@ async def watch_network(
 
 
 async def _query_netproxy(channel: Channel, deadline_s: float) -> Pairs:
-    try:
-        data = await channel.call(METHOD, codec.encode(FactsRequest()), deadline_s=deadline_s)
-    except CallError as error:
-        if error.code is Code.UNIMPLEMENTED:
-            return ()
-        raise
+    data = await channel.call(METHOD, codec.encode(FactsRequest()), deadline_s=deadline_s)
     return codec.decode(FactsResponse, data).attributes
 
 

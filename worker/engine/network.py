@@ -37,7 +37,7 @@ from skep.domain.options.templates import referenced_vips
 from skep.domain.own_names import needs_own_names, serves_dns
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import PROCESS, ServiceSpec
-from skep.errors import CallError, Code, Retryable
+from skep.errors import CallError, Retryable
 from skep.runtime.env import Channel, Env
 
 log = logging.getLogger(__name__)
@@ -157,8 +157,6 @@ class TaskNetwork:
         try:
             data = await self._call("RouterPorts", codec.encode(request), CALL_DEADLINE_S)
         except CallError as error:
-            if error.code is Code.UNIMPLEMENTED:
-                return  # The netproxy is from an earlier release.
             raise Retryable(f"netproxy: {error.message}") from error
         if problem := codec.decode(RouterPortsResponse, data).problem:
             raise Retryable(problem)
@@ -202,7 +200,7 @@ class TaskNetwork:
     async def traffic(self) -> tuple[TrafficCount, ...]:
         """Return connection and request counts for services.
 
-        The result is empty if the node has no netproxy, or runs an older netproxy version.
+        The result is empty if the node has no netproxy.
         """
         if not self._address:
             return ()

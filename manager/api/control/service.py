@@ -35,7 +35,6 @@ from skep.manager.api.control.core import (
 )
 from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
-from skep.manager.api.control.core.old_clients import check_spec_level
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.stored import adds_no_spec
 from skep.manager.api.control.images import ImageResolver
@@ -243,7 +242,6 @@ class Control:
                     if pins is None:
                         # The request's images were not resolved or checked.
                         raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
-                    check_spec_level(tx, request)
                     response = change(tx, digests.apply_pins(tx, request, pins, user), **inputs)
                     response = with_disk_alerts(
                         tx, digests.record_image_problems(tx, response, pins)

@@ -144,7 +144,6 @@ class WriteHandlers:
             spec=spec,
             version=service.version,
             stack=current_stack or requests.stack_from_labels(spec.labels),
-            spec_level=control.SPEC_LEVEL,
         )
         await self._call(f"{CONTROL}UpdateService", update, Service)
 

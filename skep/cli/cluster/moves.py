@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from skep.cli.cluster import deletion, storage_notes
+from skep.cli.cluster import deletion
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
 from skep.client import Cluster
-from skep.client.errors import FailedPrecondition, Unsupported
+from skep.client.errors import FailedPrecondition
 from skep.domain.rows.moves import MovePhase, VolumeMove
 from skep.domain.rows.nodes import Availability, Node
 from skep.explain.text import megabytes, printable
@@ -71,13 +71,8 @@ async def confirm_drain(
     cluster: Cluster, nodes: Sequence[Node], *, prompt: bool, move_volumes: bool
 ) -> None:
     """Warn about slots that cannot leave these nodes. Raises Failure if the user then declines."""
-    try:
-        warnings = await cluster.moves.plan_drain(
-            [node.id for node in nodes], move_volumes=move_volumes
-        )
-    except Unsupported:
-        await storage_notes.print_drain(cluster, nodes)
-        return
+    node_ids = [node.id for node in nodes]
+    warnings = await cluster.moves.plan_drain(node_ids, move_volumes=move_volumes)
     for warning in warnings:
         output.note(f"skep: warning: {printable(warning)}")
     is_new = any(node.availability is not Availability.DRAIN for node in nodes)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 
 from skep.cli.terminal import output
 from skep.client import Cluster, NotFound
-from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.storage import storage_of
@@ -44,18 +43,6 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
     names = {name for volume in volumes if volume.anonymous for name in volume.anonymous.services}
     tasks = await _tasks(cluster, names)
     _print(storage.unmounted_volume_notes(stack.services, tasks, volumes))
-
-
-async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
-    """Warn about tasks that local volumes pin to these drained nodes."""
-    volumes = await _volumes(cluster)
-    if any(
-        place.node_id == node.id for node in nodes for row in volumes for place in row.locations
-    ):
-        specs = [view.service.spec for view in await cluster.services.list()]
-        tasks = await cluster.tasks.list()
-        for node in nodes:
-            _print(storage.drain_notes(node, specs, tasks, volumes))
 
 
 async def print_losses(cluster: Cluster, node_name: str) -> None:

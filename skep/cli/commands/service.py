@@ -37,7 +37,6 @@ from skep.client import (
     InvalidArgument,
     NotFound,
     Superseded,
-    Unsupported,
 )
 from skep.client.convergence import is_paused
 from skep.domain.base import SECOND_NS, TaskId
@@ -88,15 +87,12 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
     from skep.cli.views import network_text, pretty
 
     tasks = [task for view in views for task in await cluster.tasks.list(service=view.service.id)]
-    scene = network_text.ClusterObjects(tasks=tasks)
-    # Older clusters do not support networks.
-    with contextlib.suppress(Unsupported):
-        scene = network_text.ClusterObjects(
-            nodes=await cluster.nodes.list(),
-            tasks=tasks,
-            networks=await cluster.networks.list(),
-            block=(await cluster.info()).cluster.block,
-        )
+    scene = network_text.ClusterObjects(
+        nodes=await cluster.nodes.list(),
+        tasks=tasks,
+        networks=await cluster.networks.list(),
+        block=(await cluster.info()).cluster.block,
+    )
     return [pretty.service_text(view, scene) for view in views]
 
 

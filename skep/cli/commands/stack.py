@@ -267,9 +267,8 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
     for name in options.names:
         views = await cluster.services.list(stack=name)
         stack_services |= {view.service.id: view.service.name for view in views}
-        with contextlib.suppress(client.Unsupported):
-            owned = await cluster.networks.list(stack=name)
-            networks |= {view.network.id: view.network.name for view in owned}
+        owned = await cluster.networks.list(stack=name)
+        networks |= {view.network.id: view.network.name for view in owned}
         response = await cluster.stacks.remove(name)
         print(response.name or response.id)
     if stack_services and not options.detach:

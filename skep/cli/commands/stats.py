@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -15,7 +14,6 @@ from skep.cli.parser.service import ServiceStatsOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.client.errors import InvalidArgument
 from skep.domain.messages.history import GetHistoryResponse, HistoryOf
 from skep.explain import series as curves
 from skep.explain.text import printable
@@ -123,12 +121,10 @@ async def _detail(
     async def read() -> list[GetHistoryResponse]:
         kinds = (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
         responses = [await get(kind) for kind in kinds]
-        # Managers of release 0.2.0 reject these queries.
-        with contextlib.suppress(InvalidArgument):
-            protocols = await get(HistoryOf.PROTOCOLS)
-            if curves.has_other_protocols(protocols.series):
-                responses.append(protocols)
-            responses.append(await get(HistoryOf.REVISIONS))
+        protocols = await get(HistoryOf.PROTOCOLS)
+        if curves.has_other_protocols(protocols.series):
+            responses.append(protocols)
+        responses.append(await get(HistoryOf.REVISIONS))
         return responses
 
     usage, *traffic = await read()

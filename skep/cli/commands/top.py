@@ -265,7 +265,7 @@ class _DashboardModel:
         )
         if time.monotonic() >= self._usage_read_at + STEP_S:
             self._usage_read_at = time.monotonic()
-            # Managers from earlier releases do not support this request.
+            # The dashboard remains useful without usage history.
             with contextlib.suppress(client.ClientError):
                 for kind in (HistoryOf.SERVICES, HistoryOf.NODES):
                     self._usage_by_kind[kind] = await self._usage(kind, allow_stale=allow_stale)

@@ -31,7 +31,6 @@ from skep.client import Cluster
 from skep.domain.base import SECOND_NS, get_wire_fields, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
-from skep.domain.ports import parse_numbers
 from skep.domain.rows.users import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
 from skep.explain.text import age, ago, format_time, printable, to_seconds
 from skep.identity import certificates
@@ -185,13 +184,6 @@ async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
     changed = await cluster.users.set_quota(
         options.name, replace(quota, **changes), ports_added=added, ports_removed=removed
     )
-    allowed = parse_numbers(changed.ports)
-    if parse_numbers(added) - allowed or parse_numbers(removed) & allowed:
-        raise Failure(
-            "the ports were not changed, because the leader runs an older release; "
-            "finish the upgrade first",
-            Exit.ERROR,
-        )
     print(f"{changed.id}: {_quota_text(_quota(changed, _by_user(response)))}")
     if added or removed:
         print(f"{changed.id}: may publish ports {changed.ports or 'none'}")

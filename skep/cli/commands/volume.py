@@ -41,7 +41,7 @@ STDIO = "-"
 READ_BYTES = 256 * 1024
 SHARED_TRUST = (
     "note: root on any node can read, modify and delete all shared volumes, and can take over "
-    "nodes that run release 0.2.0 or an unconfined GlusterFS; see docs/storage.md"
+    "nodes that run an unconfined GlusterFS; see docs/storage.md"
 )
 
 

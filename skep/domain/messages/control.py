@@ -31,8 +31,6 @@ STACK_FILE_LIMIT_BYTES = 1024 * 1024
 SPEC_LIMIT_BYTES = 256 * 1024
 ENVIRONMENT_LIMIT_BYTES = 128 * 1024
 LABEL_LIMIT = 64
-SPEC_LEVEL = 2
-"""Identifies the service settings that this release knows. Skep 0.2.0 has level 1."""
 
 
 class GetRequest(Struct, frozen=True, kw_only=True):
@@ -238,8 +236,6 @@ class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
     version: int | None = None
     resolve_image: ResolveImage = ResolveImage.CHANGED
     stack: str = ""
-    spec_level: int = 1
-    """Set to 2 to allow removing settings that Skep 0.2.0 does not know, such as `autoscale`."""
 
 
 class PromoteServiceRequest(Struct, frozen=True, kw_only=True):
@@ -293,7 +289,7 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
     stack: str | None = None
     allow_stale: bool = msgspec.field(default=False, name="is_stale")
     include_stacks: bool = False
-    """Also return the view of that stack, or of all stacks. Skep 0.2.0 ignores this."""
+    """Also return the view of that stack, or of all stacks."""
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -560,8 +556,6 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """If set and `spec` has no services, the stack keeps its current configuration."""
     is_partial: bool = False
     """`spec` contains only the services to deploy. The stack's other services are not changed."""
-    spec_level: int = 1
-    """See `UpdateServiceRequest`."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):

@@ -72,15 +72,11 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     kept: tuple[str, ...] = ()
     """Services that are no longer in the stack's spec."""
     is_changed: bool = False
-    is_isolated: bool = False
-    """Confirms that the managers isolate the requested preview."""
     renamed: Pairs = ()
     """Services that take over the storage of a removed service, as (new name, old name)."""
     path_notes: tuple[str, ...] = ()
     """See `DeployStackResponse.path_notes`."""
     mounts: tuple[MountOutcome, ...] = ()
     """What each of the request's `local_paths` would become."""
-    reuses_images: bool = False
-    """Confirms that the managers honor `keep_images` or `promotion`."""
     backup_notes: tuple[str, ...] = ()
     """Warnings about the backups of the stack's volumes."""

@@ -11,14 +11,13 @@ from skep.client.adapters.join import call, fetch_join_credentials
 from skep.discovery.layout import Addresses, Layout
 from skep.domain.address import format_address, is_plain_ip
 from skep.domain.base import replace
-from skep.domain.identity import Role
 from skep.domain.messages.preflight import (
     CheckJoinRequest,
     CheckJoinResponse,
     ProbeExchange,
 )
 from skep.domain.rows.nodes import OverlayPorts
-from skep.errors import CallError, Code, Rejected
+from skep.errors import CallError, Code
 from skep.identity import certificates
 from skep.machine.preflight import local
 from skep.machine.preflight.local import NodePlan
@@ -63,13 +62,7 @@ def check_join(
         mesh=addresses.location,
     )
     manager = _Manager(target)
-    try:
-        plan = asyncio.run(manager.check(request))
-    except CallError as error:
-        if error.code is not Code.UNIMPLEMENTED:
-            raise
-        _check_without_cluster(paths, target, NodePlan(addresses, manager.grants_manager), warn)
-        return OverlayPorts()
+    plan = asyncio.run(manager.check(request))
     ports = OverlayPorts(plan.vxlan_port, plan.wireguard_port)
     if paths.is_real:
         node = NodePlan(addresses, plan.is_manager, mesh_mtu=plan.mesh_mtu, ports=ports)
@@ -88,7 +81,6 @@ class _Manager:
         self._address = format_address((target.host, target.port))
         with connecting(target):
             self._credentials = fetch_join_credentials(*target)
-        self.grants_manager = self._credentials.identity.role is Role.JOIN_MANAGER
 
     async def check(self, request: CheckJoinRequest) -> CheckJoinResponse:
         deadline = time.monotonic() + BUSY_DEADLINE_S
@@ -101,22 +93,6 @@ class _Manager:
                 if error.code is not Code.RESOURCE_EXHAUSTED or time.monotonic() > deadline:
                     raise
             await asyncio.sleep(BUSY_DELAY_S)
-
-
-def _check_without_cluster(paths: Layout, target: JoinTarget, node: NodePlan, warn: Warn) -> None:
-    """Run the checks that are possible with a manager of an earlier release."""
-    if node.addresses.public or node.addresses.site:
-        raise Rejected("--public-addr and --site require a mesh, which this cluster does not have")
-    findings = verdict.Findings()
-    if paths.is_real:
-        findings = local.check_machine(paths, node)
-    findings.warnings.append(
-        f"skipped the connectivity checks, because the manager at {target.host} runs an earlier "
-        "release; make sure that this machine is not behind NAT and that UDP port "
-        f"{OverlayPorts().vxlan} is open in both directions, and run 'skep network doctor' on a "
-        "manager"
-    )
-    _report(findings, warn)
 
 
 async def check_connectivity(

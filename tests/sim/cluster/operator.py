@@ -22,7 +22,6 @@ from skep.client.errors import (
 )
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import (
-    SPEC_LEVEL,
     CreateServiceRequest,
     DeployStackRequest,
     DeployStackResponse,
@@ -260,7 +259,6 @@ class Operator:
             ref=spec.name,
             spec=spec,
             version=version,
-            spec_level=SPEC_LEVEL,
         )
         try:
             service = await self._call_until_definite(caller, "UpdateService", request, Service)
@@ -387,7 +385,6 @@ class Operator:
             request_id=caller.ids.new_id(),
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
-            spec_level=SPEC_LEVEL,
         )
         response = await self._call_until_definite(
             caller, "DeployStack", request, DeployStackResponse

@@ -6,21 +6,17 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.control import (
-    DeployStackRequest,
-    DeployStackResponse,
     UpdateServiceRequest,
 )
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.sleep import SleepStatus
-from skep.domain.spec.service import StackSpec
-from skep.errors import CallError, Rejected, Retryable
+from skep.errors import Rejected, Retryable
 from skep.explain.transitions import describe_service
 from skep.manager.api.control.core.services import update_service
 from skep.manager.controllers.autoscaler import actor
 from skep.manager.controllers.autoscaler.core.queues import QueueSource
-from skep.manager.database.store.core.features import check_compatible
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.stacks.core.migrations import find_migrations
@@ -190,8 +186,7 @@ def test_docker_update_keeps_the_settings_and_the_range(shell: Shell) -> None:
 
     with pytest.raises(Rejected, match="between 1 and 6"):
         scale(7)
-    with pytest.raises(CallError, match="autoscaled services require all managers"):
-        check_compatible(scale(6))
+    scale(6)
 
 
 def test_settings_survive_stack_config(shell: Shell) -> None:
@@ -358,17 +353,6 @@ def test_update_of_count_fails_if_superseded(shell: Shell, queue: Queue) -> None
     shell.cluster.agents.script(NAME, Hold(), slot=2)
     assert shell.skep(f"service update --replicas 2 {NAME}") == 5
     assert "scaled to 1 in the meantime" in shell.err
-
-
-def test_old_client_cannot_drop_the_settings(shell: Shell) -> None:
-    succeed(shell, f"deploy {file(shell)}")
-    spec = replace(shell.cluster.service(NAME).spec, autoscale=None, replicas=2)
-    update = UpdateServiceRequest(request_id="update", ref=NAME, spec=spec)
-    deploy = DeployStackRequest(request_id="deploy", spec=StackSpec(name="shop", services=(spec,)))
-    with pytest.raises(CallError, match="would remove its x-autoscale"):
-        shell.cluster.call("UpdateService", update, Service)
-    with pytest.raises(CallError, match="would remove its x-autoscale"):
-        shell.cluster.call("DeployStack", deploy, DeployStackResponse)
 
 
 def test_scaling_errors_are_hidden_from_other_deployers(shell: Shell) -> None:

@@ -17,7 +17,6 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.hooks import Hook
-from skep.errors import CallError, Code
 from tests.support.inprocess import Exit, Hold, Reject, Run
 from tests.support.inprocess.shell import STACK, Shell, columns
 
@@ -317,9 +316,6 @@ def test_ps_shows_the_image_and_host_ports_of_each_task(shell: Shell) -> None:
     assert columns(old)[1:3] == ["\\_ web.1", "v1"]
     assert "(host)" not in old
     assert [row["image"] for row in shell.rows("service ps web")] == ["v2", "v1"]
-    # Without revision history, the image column is empty and everything else still works.
-    shell.cluster.transport.respond("ListRevisions", CallError(Code.UNIMPLEMENTED, "no such call"))
-    assert [row["image"] for row in shell.rows("node ps w1 w2 w3")] == [""]
     assert shell.skep(f"stack deploy -c {shell.file('services: {a: {command: x}}')}") == 0
 
 

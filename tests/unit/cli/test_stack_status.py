@@ -16,7 +16,6 @@ from skep.domain.messages.control import (
     WatchAction,
     WatchEvent,
 )
-from skep.domain.messages.planning import PlanStackResponse
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
@@ -434,13 +433,3 @@ def test_preview_request_says_whether_the_stack_name_was_inferred(shell: Shell, 
     requests = shell.cluster.transport.requests("DeployStack", DeployStackRequest)
     previews = [request.preview for request in requests]
     assert [preview and preview.is_stack_inferred for preview in previews] == [not name]
-
-
-def test_preview_that_needs_isolation_is_not_sent_to_old_managers(shell: Shell) -> None:
-    shell.cluster.transport.respond("PlanStack", PlanStackResponse())
-    file = shell.file(
-        "services: {web: {command: serve, networks: [proxy]}}\nnetworks: {proxy: {external: true}}"
-    )
-    assert shell.skep(f"deploy -c {file} --preview pr-1") != 0
-    assert "too old to isolate a preview" in shell.err
-    assert shell.rows("stack ls") == []

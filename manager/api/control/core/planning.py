@@ -83,8 +83,6 @@ def plan_stack(
         networks_created=response.networks_created,
         files_created=tuple(sorted(created)),
         kept=response.kept,
-        reuses_images=deploy.keep_images or deploy.promotion is not None,
-        is_isolated=deploy.preview is not None,
         renamed=response.renamed,
         path_notes=response.path_notes,
         backup_notes=response.backup_notes,

@@ -1,41 +1,32 @@
-"""Keeps data that an older manager cannot store out of the database during an upgrade.
+"""Keeps tables that a manager does not know out of the database during a rolling upgrade.
 
-A manager exits if a command writes to a table that it does not know, and it drops unknown fields.
-The leader therefore raises `Cluster.feature_level` only after every manager has reported that it
-supports the new level, and the store rejects such writes until then.
+A manager exits if a command writes to a table that it does not know. The leader therefore raises
+`Cluster.feature_level` only after every manager has reported that it supports the new level, and
+the store rejects writes to that level's tables until then.
+
+A release that adds a table increments `FEATURE_LEVEL` and lists the table in `TABLE_LEVELS`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from skep.domain.base import replace
-from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
-from skep.domain.rows.moves import VolumeMove
-from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
-from skep.domain.rows.objects import Cluster, Object, Service
-from skep.domain.rows.rebalance import Rebalance
-from skep.domain.rows.reboots import Reboot
-from skep.domain.rows.recovery import Recovery
-from skep.domain.rows.restores import Restore
-from skep.domain.rows.stacks import Stack
-from skep.domain.spec.canary import NO_CANARY
+from skep.domain.rows.objects import Cluster, Object
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
-FEATURE_LEVEL = 2
-"""The level that this release supports. Skep 0.2.0 has level 1."""
+FEATURE_LEVEL = 1
+"""The level that this release supports."""
 
-_NEW_KINDS = frozenset(
-    (
-        *(Backup, BackupDestination, BackupSeries, BackupSettings, Recovery, Restore),
-        *(Incident, Notification, NotificationChannel, Reboot, Rebalance, VolumeMove),
-    )
-)
+TABLE_LEVELS: Mapping[type[Object], int] = {}
+"""The level that introduced each table. Tables that are not listed have level 1."""
 
 
 def is_upgraded(view: View) -> bool:
     """Return whether all managers are known to support `FEATURE_LEVEL`."""
-    return all(cluster.feature_level >= FEATURE_LEVEL for cluster in view.all(Cluster))
+    return _cluster_level(view) >= FEATURE_LEVEL
 
 
 def mark_upgraded(tx: Transaction) -> None:
@@ -46,43 +37,15 @@ def mark_upgraded(tx: Transaction) -> None:
 
 
 def check_compatible(tx: Transaction) -> None:
-    """Raise CallError if a manager of the previous level could not store these writes."""
-    if any(_is_autoscaled(row) for _, row in tx.rows()):
-        raise _not_upgraded_error("autoscaled services")
-    if any(_is_new(row) for _, row in tx.rows()):
-        raise _not_upgraded_error("backups, restores, volume moves and notifications")
-    for _, row in tx.rows():
-        # A deploy writes all of its specs to the stack, including the ones that must wait.
-        specs = row.spec.services if type(row) is Stack else ()
-        if any(
-            spec.canary != NO_CANARY for spec in ((row.spec,) if type(row) is Service else specs)
-        ):
-            raise _not_upgraded_error("canary and blue-green releases")
+    """Raise CallError if a transaction writes to a table that some manager may not know."""
+    level = _cluster_level(tx)
+    if any(row is not None and TABLE_LEVELS.get(type(row), 1) > level for _, row in tx.rows()):
+        raise CallError(
+            Code.FAILED_PRECONDITION,
+            "this feature requires all managers to be upgraded; finish the upgrade, and start or "
+            "remove any manager that is down (skep cluster status)",
+        )
 
 
-def require_upgraded(view: View, features: str) -> None:
-    """Raise CallError unless all managers are upgraded. `features` is a plural noun."""
-    if not is_upgraded(view):
-        raise _not_upgraded_error(features)
-
-
-def _not_upgraded_error(features: str) -> CallError:
-    return CallError(
-        Code.FAILED_PRECONDITION,
-        f"{features} require all managers to be upgraded; finish the upgrade, and start or remove "
-        "any manager that is down (skep cluster status)",
-    )
-
-
-def _is_autoscaled(row: Object | None) -> bool:
-    if type(row) is Stack:
-        return any(spec.autoscale is not None for spec in row.spec.services)
-    return type(row) is Service and row.spec.autoscale is not None
-
-
-def _is_new(row: Object | None) -> bool:
-    if type(row) is Service:
-        return row.spec.backup is not None
-    if type(row) is Stack:
-        return any(spec.backup is not None for spec in row.spec.services)
-    return type(row) in _NEW_KINDS
+def _cluster_level(view: View) -> int:
+    return min((cluster.feature_level for cluster in view.all(Cluster)), default=FEATURE_LEVEL)

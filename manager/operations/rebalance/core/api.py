@@ -12,18 +12,15 @@ from skep.domain.rows.rebalance import (
 )
 from skep.errors import invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.features import require_upgraded
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.rebalance.core import eligibility, steps
 
 MIN_INTERVAL_NS, MAX_INTERVAL_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
-_FEATURES = "task moves"
 
 
 def check_can_start(view: View) -> None:
-    """Raise CallError during a rolling reboot, or unless all managers are upgraded."""
-    require_upgraded(view, _FEATURES)
+    """Raise CallError during a rolling reboot."""
     if obstacle := eligibility.find_cluster_obstacle(view):
         raise failed_precondition(f"cannot rebalance: {obstacle}; try again when it has finished")
 
@@ -51,11 +48,9 @@ def set_auto_rebalance(tx: Transaction, request: SetAutoRebalanceRequest) -> Reb
 
     Raises:
         Rejected: The interval is out of range.
-        CallError: Not all managers are upgraded.
     """
     if request.interval_ns and not MIN_INTERVAL_NS <= request.interval_ns <= MAX_INTERVAL_NS:
         raise invalid_field("interval", "must be between 10s and 24h")
-    require_upgraded(tx, _FEATURES)
     return _write(tx, replace(steps.read_state(tx), interval_ns=request.interval_ns))
 
 

@@ -17,7 +17,6 @@ from skep.domain.rows.reboots import (
 )
 from skep.errors import invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.features import require_upgraded
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.reboots.core import checks, steps
@@ -39,7 +38,6 @@ def select_nodes(view: View, refs: Sequence[str], now_ns: int, *, is_all: bool) 
     """
     if is_all == bool(refs):
         raise invalid_field("nodes", "specify either the nodes to reboot or all nodes")
-    require_upgraded(view, "reboots")
     require_no_reboot(view)
     require_no_upgrade(view, now_ns)
     nodes = sorted(view.all(Node), key=lambda node: (bool(node.control_address), node.name))

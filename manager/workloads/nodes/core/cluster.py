@@ -6,8 +6,6 @@ from skep.domain.base import replace
 from skep.domain.messages.control import UpdateClusterRequest
 from skep.domain.node_timeout import check_node_timeout
 from skep.domain.rows.objects import Cluster
-from skep.manager.database.store.core.features import require_upgraded
-from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
 
@@ -15,19 +13,12 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
     """Update the cluster's settings and return the new row.
 
     Raises:
-        CallError: The node timeout cannot be set before all managers are upgraded.
         Rejected: The node timeout is out of range.
     """
     [cluster] = tx.all(Cluster)
     if request.node_timeout_ns is not None:
-        validate_node_timeout(tx, request.node_timeout_ns)
+        check_node_timeout(request.node_timeout_ns)
         cluster = replace(cluster, node_timeout_ns=request.node_timeout_ns)
     tx.update(replace(cluster, processes=request.processes or cluster.processes))
     [changed] = tx.all(Cluster)
     return changed
-
-
-def validate_node_timeout(view: View, timeout_ns: int) -> None:
-    """Raise an error if a node timeout is out of range, or an older manager would drop it."""
-    check_node_timeout(timeout_ns)
-    require_upgraded(view, "node timeouts")

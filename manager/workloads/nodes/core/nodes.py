@@ -6,6 +6,7 @@ from skep.domain.base import MAX_TIME_NS, pairs, replace
 from skep.domain.checks.service import check_labels
 from skep.domain.identity import Role
 from skep.domain.messages.control import RemoveNodeRequest, RemoveResponse, UpdateNodeRequest
+from skep.domain.node_timeout import check_node_timeout
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.nodes import (
     JOB_DEADLINE_NS,
@@ -24,7 +25,6 @@ from skep.manager.orchestration.identity.core.joining import revoke
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.workloads.images.core.registry import why_needed_for_images
-from skep.manager.workloads.nodes.core.cluster import validate_node_timeout
 from skep.manager.workloads.resources.core.checks import check_version
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import find_volume_blocker, lose_volumes
@@ -48,7 +48,7 @@ def update_node(tx: Transaction, request: UpdateNodeRequest) -> Node:
         labels.pop(name, None)
     check_labels(pairs(labels), "labels_set")
     if request.node_timeout_ns:
-        validate_node_timeout(tx, request.node_timeout_ns)
+        check_node_timeout(request.node_timeout_ns)
     timeout_ns = (
         node.node_timeout_ns if request.node_timeout_ns is None else request.node_timeout_ns
     )

@@ -63,19 +63,6 @@ def test_attributes_report_unresponsive_netproxy(
     assert (name, "did not respond" in text) == ("network.plane", True)
 
 
-def test_older_netproxy_has_no_attributes(tmp_path: Path) -> None:
-    async def go() -> None:
-        address = _address()
-        listener = await GrpcTransport().listen(address, Service())
-        try:
-            assert await network_notes(_env(tmp_path), address) == ()
-        finally:
-            await listener.close()
-
-    asyncio.run(asyncio.wait_for(go(), description.NETPROXY_TIMEOUT_S))
-    assert asyncio.run(network_notes(_env(tmp_path / "2"), "")) == ()
-
-
 def test_changed_attributes_are_reported_once_and_survive_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

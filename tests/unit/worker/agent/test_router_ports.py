@@ -52,11 +52,3 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
         assert not problems
 
     in_simulation(body)
-
-
-def test_port_check_is_skipped_with_older_netproxy() -> None:
-    async def body(env: Env) -> None:
-        await env.transport.listen(ADDRESS, Service({}))
-        await TaskNetwork(env, ADDRESS).check_ports(ROUTER.spec)
-
-    in_simulation(body)

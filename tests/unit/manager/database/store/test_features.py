@@ -1,4 +1,4 @@
-"""New tables and fields stay unused until every manager can store them."""
+"""New tables stay unused until every manager can store them."""
 
 from __future__ import annotations
 
@@ -9,29 +9,26 @@ import pytest
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
-from skep.domain.options.option import with_value
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
-from skep.domain.rows.objects import Cluster, Object
-from skep.domain.spec.backups import BackupSpec
+from skep.domain.rows.objects import Cluster
 from skep.errors import CallError
+from skep.manager.cluster.leader import status
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.leader.status import METHOD, StatusReporter
-from skep.manager.database.store.core.features import FEATURE_LEVEL
+from skep.manager.database.store.core import features
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env
 from tests.unit.manager.build import service
 from tests.unit.manager.database.store.test_store import add, with_store
 from tests.unit.manager.fake_raft import FakeRaft
 
-NEW_ROWS = (
-    BackupSettings(id=SETTINGS_ID),
-    with_value(service("s2", "db"), "spec.backup", BackupSpec()),
-    with_value(service("s2", "db"), "spec.canary.share", 10),
-)
 
+def test_new_table_waits_for_all_managers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(features, "FEATURE_LEVEL", 2)
+    monkeypatch.setattr(status, "FEATURE_LEVEL", 2)
+    monkeypatch.setattr(features, "TABLE_LEVELS", {BackupSettings: 2})
+    row = BackupSettings(id=SETTINGS_ID)
 
-@pytest.mark.parametrize("row", NEW_ROWS, ids=("table", "field", "canary"))
-def test_new_data_waits_for_all_managers(row: Object) -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         await store.update(add(Cluster(id="cluster", feature_level=1)))
         leader = LeaderClient(env)
@@ -43,7 +40,7 @@ def test_new_data_waits_for_all_managers(row: Object) -> None:
         reporter = StatusReporter(env, store, leader, Mock(), NodeId("m1"))
         await store.update(add(service()))
 
-        for name, level in (("m2", FEATURE_LEVEL), ("m3", 1), ("m3", FEATURE_LEVEL)):
+        for name, level in (("m2", 2), ("m3", 1), ("m3", 2)):
             with pytest.raises(CallError, match="all managers to be upgraded"):
                 await store.update(add(row))
             report = ManagerReport(node_id=NodeId(name), applied_version=0, feature_level=level)
