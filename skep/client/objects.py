@@ -756,13 +756,14 @@ class Tasks(ResourceClient):
         """
         return await self._get("GetTask", ref, Task, allow_stale=allow_stale)
 
-    async def list(
+    async def list(  # noqa: PLR0913 - the filters are keyword-only
         self,
         *,
         service: str | None = None,
         node: str | None = None,
         stack: str | None = None,
         all: bool = False,
+        include_extra: bool = False,
         allow_stale: bool = False,
     ) -> tuple[Task, ...]:
         """List tasks.
@@ -772,6 +773,8 @@ class Tasks(ResourceClient):
             node: If set, list only the tasks on this node.
             stack: If set, list only the tasks of this stack.
             all: Include tasks that have terminated.
+            include_extra: Include the trial tasks of volume moves and the provisional tasks of
+                rebalancing, which do not count as tasks of their slots.
             allow_stale: Read from the connected manager's local state, which may be out of date.
                 This works without a leader.
 
@@ -786,6 +789,7 @@ class Tasks(ResourceClient):
             node=node,
             stack=stack,
             all=all,
+            include_extra=include_extra,
             allow_stale=allow_stale,
             page_size=TASK_PAGE_SIZE,
         )
@@ -808,6 +812,7 @@ class Tasks(ResourceClient):
 
         Raises:
             NotFound: The task does not exist.
+            FailedPrecondition: It is an extra task, which belongs to an operation.
         """
         return await self._remove("RemoveTask", ref)
 
@@ -822,6 +827,8 @@ class Tasks(ResourceClient):
 
         Raises:
             NotFound: The task does not exist.
+            FailedPrecondition: It is an extra task, an operation holds its slot, or its disruption
+                budget does not allow the stop.
         """
         request = RestartTaskRequest(request_id=self._caller.ids.new_id(), ref=ref)
         return await self._caller.call("RestartTask", request, Task)

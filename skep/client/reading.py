@@ -14,7 +14,7 @@ async def read_all(cluster: Cluster) -> tuple[int, list[AnyRow]]:
     nodes = await cluster.nodes.snapshot()
     rows: list[AnyRow] = [*nodes.nodes, *await cluster.stacks.list()]
     rows += [view.service for view in await cluster.services.list()]
-    rows += await cluster.tasks.list(all=True)
+    rows += await cluster.tasks.list(all=True, include_extra=True)
     rows += [view.network for view in await cluster.networks.list()]
     rows += [view.config for view in await cluster.configs.list()]
     # Omit each secret's list of services, as watch events do.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from skep.domain.base import Pairs, replace
 from skep.domain.rows.nodes import Node, NodeDescription, NodeState
-from skep.domain.rows.objects import Network, Service, Task, TaskStatus
+from skep.domain.rows.objects import Network, Service, Task, TaskRole, TaskStatus
 from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
@@ -27,6 +27,10 @@ _UPDATE_MESSAGES = {
     UpdateState.ROLLBACK_COMPLETED: "rollback from revision {} completed",
 }
 
+_EXTRA_TASK_MESSAGES = {
+    TaskRole.TRIAL: "created to test the target of a volume move",
+    TaskRole.PROVISIONAL: "created by rebalancing",
+}
 _DESIRED_STATE_MESSAGES = {
     DesiredState.READY: "waiting to start",
     DesiredState.RUNNING: "start requested",
@@ -79,8 +83,8 @@ def describe_task(old: Task | None, new: Task) -> list[str]:
         phrases.append(killed_text(kills))
     if old is not None and (old.lost_at_ns is None) != (new.lost_at_ns is None):
         phrases.append("node reconnected" if new.lost_at_ns is None else "node lost")
-    if old is None and new.destination_id is not None:
-        phrases.append("created by rebalancing")
+    if old is None and new.is_extra:
+        phrases.append(_EXTRA_TASK_MESSAGES[new.role])
     old_desired_state = DesiredState.RUNNING if old is None else old.desired_state
     if new.desired_state is not old_desired_state and not new.is_terminal:
         phrases.append(_DESIRED_STATE_MESSAGES[new.desired_state])

@@ -34,7 +34,7 @@ async def names(cluster: Cluster, kind: str, service: str) -> list[str]:
         case "stacks":
             return [stack.name for stack in await cluster.stacks.list(allow_stale=True)]
         case "tasks":
-            tasks = await cluster.tasks.list(allow_stale=True)
+            tasks = await cluster.tasks.list(allow_stale=True, include_extra=True)
             return sorted({task.name for task in tasks if task.is_wanted})
     suffix = "=" if kind == "scale" else ""
     views = await cluster.services.list(allow_stale=True)

@@ -52,14 +52,19 @@ def start(stage: Stage, ref: str = "data", target: str = "n2", **options: Any) -
     stage.store.commit(write)
 
 
+def advance_moves(stage: Stage) -> None:
+    """Take one step of each active move."""
+    for active in [row for row in stage.store.tables.all(VolumeMove) if not row.is_finished]:
+        if active.phase in (MovePhase.CHECKING, MovePhase.COPYING, MovePhase.SYNCING):
+            stage.store.commit(partial(steps.finish_work, move=active, new_id=IDS.__next__))
+        else:
+            stage.store.commit(partial(steps.advance, move=active))
+
+
 def run_until(stage: Stage, phase: MovePhase = MovePhase.COMPLETED) -> VolumeMove:
     """Advance all moves until the latest one is in a phase."""
     for _ in range(50):
-        for active in [row for row in stage.store.tables.all(VolumeMove) if not row.is_finished]:
-            if active.phase in (MovePhase.CHECKING, MovePhase.COPYING, MovePhase.SYNCING):
-                stage.store.commit(partial(steps.finish_work, move=active, new_id=IDS.__next__))
-            else:
-                stage.store.commit(partial(steps.advance, move=active))
+        advance_moves(stage)
         stage.advance(0.5)
         move: VolumeMove = list(stage.store.tables.all(VolumeMove))[-1]
         if move.phase is phase:

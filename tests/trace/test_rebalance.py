@@ -250,7 +250,7 @@ def test_moving_task_can_be_restarted(stage: Stage, by_name: bool) -> None:
     [move] = plan(stage)
     start(stage)
     new = stage.restart_task(move.task_name if by_name else move.task_id)
-    assert new.destination_id is None
+    assert not new.is_extra
     wait(stage, 30)
     assert count(stage).total() == 2
     assert move.task_id not in {task.id for task in stage.tasks() if task.is_wanted}

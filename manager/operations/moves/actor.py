@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.moves import MovePhase, VolumeMove
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Task, TaskRole
 from skep.errors import CallError, Code
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.reconciler.loop import Reconciler
@@ -58,7 +58,9 @@ class VolumeMover(Reconciler):
         if type(row) is not Task:
             return (row.id,)
         moves = self._active.values()
-        return tuple(m.id for m in moves if row.trial_node_id or row.service_id in m.service_ids)
+        return tuple(
+            m.id for m in moves if row.role is TaskRole.TRIAL or row.service_id in m.service_ids
+        )
 
     async def reconcile(self, key: Hashable) -> None:
         """Take the next step of one move."""

@@ -429,7 +429,7 @@ class Dispatcher(Actor[Tick]):
                 case Service() as service if isinstance(change.old, Service) and affects_stopping(
                     change.old, service
                 ):
-                    for task in self._store.tables.tasks_of_service(service.id):
+                    for task in self._store.tables.tasks_of_service(service.id, include_extra=True):
                         if task.node_id in self._sessions:
                             self._sessions[task.node_id].changed(has_new_policies=True)
                 case Node() as node:

@@ -261,7 +261,7 @@ class Reaper(ServiceReconciler):
     def _reap(self, tx: Transaction, service_id: ServiceId) -> None:
         service = tx.get(Service, service_id)
         cluster = next(iter(tx.all(Cluster)), Cluster(id=""))
-        tasks = tuple(tx.tasks_of_service(service_id))
+        tasks = tuple(tx.tasks_of_service(service_id, include_extra=True))
         node_ids = dict.fromkeys(
             task.node_id for task in tasks if task.node_id and not task.is_wanted
         )
@@ -279,7 +279,7 @@ class Reaper(ServiceReconciler):
             service = downgrades.record_starts(tx, service, deleted)
         for task in deleted:
             tx.remove(Task, task.id)
-        remaining = tuple(tx.tasks_of_service(service_id))
+        remaining = tuple(tx.tasks_of_service(service_id, include_extra=True))
         if service is not None and service.is_removing and not remaining:
             record_writer(tx, service)
             tx.remove(Service, service_id)

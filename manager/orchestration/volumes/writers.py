@@ -106,7 +106,7 @@ def _is_changing(service: Service) -> bool:
 
 
 def _live_tasks(view: View, service: Service) -> Iterator[tuple[Task, ServiceSpec]]:
-    for task in view.tasks_of_service(service.id):
+    for task in view.tasks_of_service(service.id, include_extra=True):
         node = None if task.node_id is None else view.get(Node, task.node_id)
         spec = spec_of(view, service.id, task.revision)
         if task.is_terminal or node is None or spec is None:

@@ -103,7 +103,7 @@ async def _pretty(cluster: Cluster, views: Sequence[NetworkView]) -> Iterable[st
     scene = network_text.ClusterObjects(
         nodes=await cluster.nodes.list(),
         services=await cluster.services.list(),
-        tasks=await cluster.tasks.list(),
+        tasks=await cluster.tasks.list(include_extra=True),
         networks=views,
         block=(await cluster.info()).cluster.block,
     )
@@ -172,7 +172,7 @@ async def why(cluster: Cluster, options: NetworkWhyOptions) -> None:
 
 async def _task(cluster: Cluster, ref: str) -> Task:
     """Return the current task with a given name, or the task with a given ID. Raises Failure."""
-    live = await cluster.tasks.list()
+    live = await cluster.tasks.list(include_extra=True)
     named = sorted((task for task in live if task.name == ref), key=lambda task: not task.is_wanted)
     try:
         task = named[0] if named else await cluster.tasks.get(ref)
@@ -208,7 +208,7 @@ async def _diagnosis_input(
         response=node_diagnosis.answer,
         version=response.version,
         services=await cluster.services.list(),
-        tasks=await cluster.tasks.list(),
+        tasks=await cluster.tasks.list(include_extra=True),
         nodes=nodes,
     )
 

@@ -190,7 +190,7 @@ class _DashboardModel:
             leader=self._leader,
             views=self._views,
             nodes=tuple(self.snapshot.all(Node)),
-            tasks=tuple(self.snapshot.all(Task)),
+            tasks=tuple(task for task in self.snapshot.all(Task) if not task.is_extra),
             changes=tuple(self._changes),
             warning=self._warning,
             hint=self._hint,

@@ -434,6 +434,8 @@ class ListTasksRequest(Struct, frozen=True, kw_only=True):
     """
     page_token: str = ""
     """The `next_page_token` of the previous page."""
+    include_extra: bool = False
+    """Include the extra tasks of operations; see `TaskRole`."""
 
 
 class ListTasksResponse(Struct, frozen=True, kw_only=True):

@@ -390,6 +390,23 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
         return self.state is TaskState.RUNNING and self.is_healthy and self.is_ready
 
 
+class TaskRole(enum.Enum):
+    """What a task is for. Every role other than REGULAR makes it an *extra* task.
+
+    An extra task belongs to an operation, and does not count as a task of its slot. Queries for a
+    service's tasks omit it unless they ask for it.
+    """
+
+    REGULAR = "regular"
+    """The task fills its slot."""
+    TRIAL = "trial"
+    """A volume move prepares the task to test its target. It never starts."""
+    PROVISIONAL = "provisional"
+    """Rebalancing runs the task alongside the slot's task. It serves traffic once it is ready, and
+    becomes a regular task when it takes over or is discarded.
+    """
+
+
 class Task(Object, frozen=True, kw_only=True):
     """One attempt to run one slot of a service on one node. A task is never moved or restarted.
 
@@ -465,14 +482,18 @@ class Task(Object, frozen=True, kw_only=True):
     """How long the worker waits before it kills the task, measured from when it became unhealthy.
     Set by the leader to stagger the kills within a service.
     """
-    trial_node_id: NodeId | None = None
-    """If set, the task is only prepared on this node, to test it as the target of a volume move. It
-    never starts, and does not count as a task of its slot.
-    """
-    destination_id: NodeId | None = None
-    """If set, the task is provisional: rebalancing is starting it on this node, and it does not
-    count as a task of its slot until it takes over.
-    """
+    role: TaskRole = TaskRole.REGULAR
+    target_node_id: NodeId | None = None
+    """The only node that may run an extra task."""
+
+    @property
+    def is_extra(self) -> bool:
+        """Whether the task belongs to an operation rather than to its slot; see `TaskRole`."""
+        return self.role is not TaskRole.REGULAR
+
+    def as_regular(self) -> Task:
+        """Return an extra task as a task of its slot."""
+        return replace(self, role=TaskRole.REGULAR, target_node_id=None)
 
     @property
     def kill_at_ns(self) -> int | None:

@@ -253,6 +253,8 @@ class ViewState:
             return
         if (isinstance(row, Service) and row.one_off) or (isinstance(row, Task) and row.origin):
             return  # One-off runs are not part of any service or stack.
+        if isinstance(row, Task) and row.is_extra:
+            return
         self._rows[row.id] = row
         self._dirty.add(row.id)
         if isinstance(row, Task):

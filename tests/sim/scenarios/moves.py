@@ -79,7 +79,7 @@ def _is_idle(cluster: SimCluster) -> bool:
     return (
         all(move.is_finished for move in view.all(VolumeMove))
         and not any(volume.lock for volume in view.all(Volume))
-        and not any(task.trial_node_id for task in view.all(Task))
+        and not any(task.is_extra for task in view.all(Task))
         and bool(cluster.list_running())
     )
 

@@ -46,7 +46,7 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
     desired: dict[tuple[ServiceId, int, int, int], list[Task]] = {}
     addresses: dict[str, TaskId] = {}
     for task in tables.all(Task):
-        if task.is_wanted:
+        if task.is_wanted and not task.is_extra:
             key = (task.service_id, task.run, task.slot, track_of(tables, task))
             desired.setdefault(key, []).append(task)
         if task.address and not task.is_terminal:

@@ -21,7 +21,7 @@ from skep.domain.messages.control import (
 from skep.domain.releases import with_preserved_fields
 from skep.domain.revisions import find_previous_release, is_same_release
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
@@ -36,6 +36,7 @@ from skep.manager.orchestration.orchestrator.core.disruptions import describe_vi
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestration.orchestrator.core.slots import is_running, sort_by_age
+from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.canary import abort
 from skep.manager.orchestration.services.canary_status import select_track
@@ -153,8 +154,11 @@ def remove_task(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     """Stop a task so that its slot gets a replacement.
 
     A terminated task is deleted instead, unless the orchestrator has not yet handled its exit.
+
+    Raises:
+        CallError: The task does not exist, or is an extra task.
     """
-    task = find(tx, Task, request.ref)
+    task = _find_regular_task(tx, request.ref)
     is_live = task.node_id is not None and not task.is_terminal
     # A live task keeps its slot until it has stopped, so that its replacement waits for it.
     desired = DesiredState.SHUTDOWN if is_live else DesiredState.REMOVE
@@ -172,15 +176,23 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
 
     Returns:
         The replacement, or the original task if it is stopped immediately.
+
+    Raises:
+        CallError: The task does not exist or is an extra task, an operation holds its slot, or its
+            disruption budget does not allow the stop.
     """
-    task = find(tx, Task, request.ref)
+    task = _find_regular_task(tx, request.ref)
     service = tx.get(Service, task.service_id)
-    for other in tuple(tx.tasks_of_service(task.service_id)):
-        if other.destination_id is not None and other.id != task.id:
-            # Rebalancing may abandon its provisional task, so a restart cannot rely on it.
-            decision = Decision()
-            decision.discard_provisional(other, "a task is being restarted")
-            tx.update(decision.updated[other.id])
+    if service is not None and (reason := service.hold_reason(task.slot)):
+        raise failed_precondition(
+            f"cannot restart {task.name} while its slot is held: {reason}; it starts again "
+            "automatically"
+        )
+    decision = Decision()
+    for provisional in list_provisional(tx, task.service_id):
+        # It must not take over the slot while the restart replaces a task.
+        decision.discard_provisional(provisional, "a task is being restarted")
+        tx.update(decision.updated[provisional.id])
     tasks = select_track(tx, task, tx.tasks_of_service(task.service_id))
     slot_tasks = sort_by_age(
         candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
@@ -208,6 +220,17 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
     )
     tx.create(new)
     return new
+
+
+def _find_regular_task(tx: Transaction, ref: str) -> Task:
+    task = find(tx, Task, ref)
+    if task.is_extra:
+        operation = "a volume move" if task.role is TaskRole.TRIAL else "rebalancing"
+        raise failed_precondition(
+            f"task {task.id} is a {task.role.value} task that belongs to {operation}; cancel that "
+            f"operation, or specify {task.name} for the slot's task"
+        )
+    return task
 
 
 def add_service(

@@ -34,7 +34,7 @@ def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasks
             continue
         tasks = [
             task
-            for task in view.tasks_of_service(service.id)
+            for task in view.tasks_of_service(service.id, include_extra=request.include_extra)
             if (request.all or task.is_wanted or not task.is_terminal)
             and node_id in (None, task.node_id)
             and (after is None or _position(task) > after)

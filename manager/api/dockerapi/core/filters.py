@@ -194,7 +194,7 @@ def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
         rows = _visible(view.all(kind))
         if kind is Network:
             rows += NODE_NETWORKS.values()
-    return rows
+    return [row for row in rows if not row.is_extra] if kind is Task else rows
 
 
 # ---------------------------------------------------------------------------------------- filters

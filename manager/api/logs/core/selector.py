@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from skep.domain.base import ServiceId, StackId, TaskId
 from skep.domain.messages.logs import LogsRequest
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState, order
 from skep.errors import Rejected
@@ -72,7 +72,13 @@ def selected_tasks(view: View, selection: Selection) -> list[Task]:
         *selection.services,
         *(row.id for row in selection.rows(view) if isinstance(row, Service)),
     }
-    by_id = {task.id: task for service_id in services for task in view.tasks_of_service(service_id)}
+    # A provisional task serves requests, so its logs are part of the service's.
+    by_id = {
+        task.id: task
+        for service_id in services
+        for task in view.tasks_of_service(service_id, include_extra=True)
+        if task.role is not TaskRole.TRIAL
+    }
     for task_id in selection.tasks:
         task = view.get(Task, task_id)
         if task is not None:

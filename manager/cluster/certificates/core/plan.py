@@ -111,7 +111,7 @@ def router_addresses(view: View) -> tuple[Address, ...]:
     for service in view.all(Service):
         port = lookup(service.spec.labels, ingress.HTTP_PORT)
         is_router = port and ingress.is_router(service.spec)
-        for task in view.tasks_of_service(service.id) if is_router else ():
+        for task in view.tasks_of_service(service.id, include_extra=True) if is_router else ():
             node = view.get(Node, task.node_id) if is_serving(task) and task.node_id else None
             if node is not None and node.peer_address:
                 addresses.append((node.peer_address, int(port or 0)))

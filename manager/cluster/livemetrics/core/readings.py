@@ -68,14 +68,16 @@ def plan_requests(view: View, queries: Sequence[Query]) -> dict[NodeId, MetricsR
     """Return a request, without an ID, for each node that has data for the queries."""
     task_ids: defaultdict[NodeId, list[TaskId]] = defaultdict(list)
     for query in queries:
-        for task in view.tasks_of_service(query.service_id) if query.cpu else ():
+        for task in (
+            view.tasks_of_service(query.service_id, include_extra=True) if query.cpu else ()
+        ):
             if task.node_id is not None and task.status.is_up:
                 task_ids[task.node_id].append(task.id)
     service_ids = tuple(query.service_id for query in queries if query.requests)
     routers = {
         task.node_id
         for router in (list_routers(view) if service_ids else ())
-        for task in view.tasks_of_service(router.id)
+        for task in view.tasks_of_service(router.id, include_extra=True)
         if task.node_id is not None and is_placed(task)
     }
     return {

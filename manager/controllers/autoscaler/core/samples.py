@@ -22,7 +22,7 @@ def read_samples(view: View, service: Service, reading: Reading, now_ns: int) ->
     """Return the samples for a service's CPU and request targets."""
     policy, samples = service.spec.autoscale, []
     assert policy is not None, service.id
-    tasks = list(view.tasks_of_service(service.id))
+    tasks = list(view.tasks_of_service(service.id, include_extra=True))
     if (target := cpu_target(service.spec)) is not None:
         warm_at_ns = now_ns - policy.warmup_ns - int(PERIOD_S * SECOND_NS)
         samples.append(_read_cpu(view, tasks, reading, target, warm_at_ns))

@@ -80,7 +80,7 @@ def _describe_loss(view: View, node: Node, unreachable: Collection[str], now_ns:
 
 
 def _is_lost(task: Task) -> bool:
-    return not task.trial_node_id and (task.lost_at_ns is not None or not task.is_terminal)
+    return not task.is_extra and (task.lost_at_ns is not None or not task.is_terminal)
 
 
 def _check_manager(view: View, node: Node, unreachable: Collection[str]) -> Condition:

@@ -117,7 +117,7 @@ class Workloads:
 
     def _check_service(self, service: Service, stack: Stack | None) -> Condition:
         key = f"service/{service.id}"
-        tasks = [task for task in self._view.tasks_of_service(service.id) if not task.trial_node_id]
+        tasks = list(self._view.tasks_of_service(service.id))
         if service.canary is not None and not service.canary.share:
             tasks = [task for task in tasks if not service.is_canary_task(task)]
         is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
@@ -171,7 +171,7 @@ class Workloads:
         return bool(slots) and all(is_node_down(self._view, s.tasks[-1].node_id) for s in slots)
 
     def _had_time_to_start(self, task: Task) -> bool:
-        if task.node_id is None or task.is_canceled or task.trial_node_id:
+        if task.node_id is None or task.is_canceled:
             return False
         return (
             task.healthy_at_ns is not None

@@ -63,7 +63,7 @@ def advance(
     if not wakes_on_connection(service.spec):
         _write(tx, service, SleepStatus(attempt=status.attempt))
         return
-    tasks = [task for task in tx.tasks_of_service(service.id) if task.is_wanted]
+    tasks = [task for task in tx.tasks_of_service(service.id, include_extra=True) if task.is_wanted]
     blocker = _find_incapable_node(service, reports) or _find_missing_data(tasks, reports, activity)
     listening = (t.task_id for _, entry in activity for t in entry.tasks if t.is_listening)
     status = replace(

@@ -7,7 +7,7 @@ snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, ValuesView
+from collections.abc import Collection, Iterable, Mapping, ValuesView
 from typing import Any, Protocol, TypeVar, cast
 
 from skep.domain.base import NodeId, ServiceId
@@ -118,11 +118,15 @@ class View(Protocol):
     def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
         """Return the object with the given name, or None."""
 
-    def tasks_of_service(self, service_id: str) -> Iterable[Task]:
-        """Return a service's tasks, including finished ones."""
+    def tasks_of_service(self, service_id: str, *, include_extra: bool = False) -> Iterable[Task]:
+        """Return a service's tasks, including finished ones.
+
+        Set `include_extra` to account for what exists on nodes, such as addresses, resources and
+        traffic. Decisions about slots must not see extra tasks; see `TaskRole`.
+        """
 
     def tasks_of_node(self, node_id: str) -> Iterable[Task]:
-        """Return a node's tasks, including finished ones."""
+        """Return a node's tasks, including finished and extra tasks."""
 
     def revisions_of(self, service_id: str) -> Iterable[Revision]:
         """Return a service's retained revisions."""
@@ -135,6 +139,7 @@ class Tables:
         self._objects: dict[type[Object], dict[str, Any]] = {kind: {} for kind in KINDS}
         self._names: dict[NameKey, str] = {}
         self._by_service: dict[ServiceId, dict[str, Task]] = {}
+        self._extra: dict[ServiceId, dict[str, Task]] = {}
         self._by_node: dict[NodeId, dict[str, Task]] = {}
         self._revisions: dict[ServiceId, dict[str, Revision]] = {}
         self.responses_bytes = 0
@@ -154,8 +159,11 @@ class Tables:
         id_ = self._names.get((kind, namespace, name))
         return None if id_ is None else self.get(kind, id_)
 
-    def tasks_of_service(self, service_id: str) -> ValuesView[Task]:
-        return self._by_service.get(ServiceId(service_id), {}).values()
+    def tasks_of_service(self, service_id: str, *, include_extra: bool = False) -> Collection[Task]:
+        tasks = self._by_service.get(ServiceId(service_id), {}).values()
+        if include_extra or service_id not in self._extra:
+            return tasks
+        return [task for task in tasks if not task.is_extra]
 
     def services_with_tasks(self) -> Iterable[ServiceId]:
         """Return the IDs of all services that have tasks, including deleted services."""
@@ -195,6 +203,8 @@ class Tables:
             self._names[key] = row.id
         elif type(row) is Task:
             self._by_service.setdefault(row.service_id, {})[row.id] = row
+            if row.is_extra:
+                self._extra.setdefault(row.service_id, {})[row.id] = row
             if row.node_id is not None:
                 self._by_node.setdefault(row.node_id, {})[row.id] = row
         elif type(row) is Revision:
@@ -209,6 +219,8 @@ class Tables:
                 del self._names[key]
         elif type(row) is Task:
             _drop(self._by_service, row.service_id, row.id)
+            if row.is_extra:
+                _drop(self._extra, row.service_id, row.id)
             if row.node_id is not None:
                 _drop(self._by_node, row.node_id, row.id)
         elif type(row) is Revision:
@@ -220,6 +232,8 @@ class Tables:
         """Verify the indexes against the tables. Used by tests and the simulator."""
         tasks = self._objects[Task]
         assert {id_ for rows in self._by_service.values() for id_ in rows} == set(tasks)
+        extra = {id_ for id_, task in tasks.items() if task.is_extra}
+        assert {id_ for rows in self._extra.values() for id_ in rows} == extra
         response_sizes = (len(row.answer) for row in self._objects[IdempotencyRecord].values())
         assert self.responses_bytes == sum(response_sizes)
         revisions = {id_ for rows in self._revisions.values() for id_ in rows}
@@ -236,7 +250,8 @@ def _is_indexed_alike(old: Object, new: Object) -> bool:
     """Return whether a task update can be applied without removing `old` from any index."""
     if type(old) is not Task or type(new) is not Task:
         return False
-    return old.service_id == new.service_id and old.node_id in (None, new.node_id)
+    is_same_owner = old.service_id == new.service_id and old.role is new.role
+    return is_same_owner and old.node_id in (None, new.node_id)
 
 
 def _drop(index: dict[Any, dict[str, Any]], key: Any, id_: str) -> None:

@@ -69,9 +69,12 @@ class Transaction:
         row = self._base.named(kind, name, namespace)
         return None if row is None or (kind, row.id) in self._written else row
 
-    def tasks_of_service(self, service_id: str) -> list[Task]:
-        rows = self._base.tasks_of_service(service_id)
-        return self._merge(Task, rows, lambda task: task.service_id == service_id)
+    def tasks_of_service(self, service_id: str, *, include_extra: bool = False) -> list[Task]:
+        def belongs(task: Task) -> bool:
+            return task.service_id == service_id and (include_extra or not task.is_extra)
+
+        rows = self._base.tasks_of_service(service_id, include_extra=include_extra)
+        return self._merge(Task, rows, belongs)
 
     def tasks_of_node(self, node_id: str) -> list[Task]:
         rows = self._base.tasks_of_node(node_id)

@@ -8,7 +8,7 @@ from skep.domain.base import NodeId, Pairs, TaskId, replace
 from skep.domain.messages.peers import peer_port
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLocation
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
 from skep.manager.database.store.core.tables import View
@@ -208,7 +208,7 @@ def _count_load(view: View, move: VolumeMove, target: Node) -> NodeLoad:
     """Return the target's load. For a new move, this includes the moves that are ahead of it."""
     # A node's state is unknown for a moment after a leader change.
     loads = loads_by_node({target.id: replace(target, state=NodeState.READY)})
-    tasks = (task for task in view.tasks_of_node(target.id) if task.trial_node_id is None)
+    tasks = (task for task in view.tasks_of_node(target.id) if task.role is not TaskRole.TRIAL)
     count_loads(loads, tasks, RequirementsReader(view).without_storage, 0)
     for other in view.all(VolumeMove) if view.get(VolumeMove, move.id) is None else ():
         if other.target_id == target.id and not other.is_finished:

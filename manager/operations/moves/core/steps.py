@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
 from skep.domain.rows.moves import MovePhase, VolumeMove
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeState
-from skep.domain.rows.objects import OldCopy, Service, Task
+from skep.domain.rows.objects import OldCopy, Service, Task, TaskRole
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -152,14 +152,19 @@ def _create_trials(tx: Transaction, move: VolumeMove, new_id: NewId) -> None:
             revision=task.revision,
             slot=task.slot,
             desired_state=DesiredState.READY,
-            trial_node_id=move.target_id,
+            role=TaskRole.TRIAL,
+            target_node_id=move.target_id,
         )
         tx.create(trial)
 
 
 def _list_trials(view: View, move: VolumeMove) -> list[Task]:
     tasks = view.all(Task) if move.phase is MovePhase.PREPARING else ()
-    return [task for task in tasks if task.trial_node_id == move.target_id]
+    return [
+        task
+        for task in tasks
+        if task.role is TaskRole.TRIAL and task.target_node_id == move.target_id
+    ]
 
 
 def _await_trials(tx: Transaction, move: VolumeMove) -> None:
@@ -240,8 +245,7 @@ def _list_new_tasks(view: View, move: VolumeMove) -> list[Task]:
         task
         for service_id in move.service_ids
         for task in view.tasks_of_service(service_id)
-        if task.trial_node_id is None
-        and (task.service_name, task.slot) in slots
+        if (task.service_name, task.slot) in slots
         and task.node_id in (None, move.target_id)
         and (task.is_wanted or task.updated_at_ns > move.phase_started_at_ns)
     ]

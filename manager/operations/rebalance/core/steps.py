@@ -1,6 +1,6 @@
 """The steps of one move.
 
-A move creates a *provisional* task on the destination (`Task.destination_id`), which does not count
+A move creates a *provisional* task on the destination (see `TaskRole`), which does not count
 as a task of its slot. Once it is ready, one transaction makes it a regular task and stops the old
 one. In every other case the provisional task is removed, and the slot is as it was before.
 """
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.rebalance import REBALANCE_ID, Rebalance, TaskMove
 from skep.domain.rows.states import DesiredState
 from skep.explain.text import format_duration
@@ -52,7 +52,11 @@ def start_move(tx: Transaction, move: TaskMove, new_id: Callable[[], str]) -> No
         return
     snapshot = read_snapshot(tx, service, tx.now_ns, new_id)
     if not eligibility.find_obstacle(tx, snapshot):
-        new = replace(snapshot.new_task(old.slot, old.revision), destination_id=move.destination_id)
+        new = replace(
+            snapshot.new_task(old.slot, old.revision),
+            role=TaskRole.PROVISIONAL,
+            target_node_id=move.destination_id,
+        )
         tx.create(new)
         tx.update(replace(read_state(tx), current=replace(move, replacement_id=new.id)))
 
@@ -79,7 +83,7 @@ def advance_move(tx: Transaction, silent_ns: SilentNs) -> None:
     ):
         abandon_move(tx, error)
     elif is_proven(snapshot, new):
-        tx.update(replace(new, destination_id=None))
+        tx.update(new.as_regular())
         tx.update(replace(old, desired_state=DesiredState.SHUTDOWN))
         _finish(tx, state, move)
 
@@ -120,7 +124,7 @@ def _is_stopping(snapshot: Snapshot, task: Task, move: TaskMove) -> bool:
 
 
 def _find_failure(view: View, snapshot: Snapshot, new: Task) -> str:
-    node, policy = view.get(Node, new.destination_id or ""), snapshot.spec.update
+    node, policy = view.get(Node, new.target_node_id or ""), snapshot.spec.update
     if node is None or not accepts_tasks(node) or node.is_isolated:
         return "the destination is no longer available"
     if reason := snapshot.unfit_reason(node, new.revision):

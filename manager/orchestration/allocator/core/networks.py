@@ -270,7 +270,7 @@ def _has_live_task(view: View, service: Service, network_id: NetworkId) -> bool:
     return any(
         holds_addresses(task)
         and any(attachment.network_id == network_id for attachment in task.attachments)
-        for task in view.tasks_of_service(service.id)
+        for task in view.tasks_of_service(service.id, include_extra=True)
     )
 
 

@@ -50,7 +50,7 @@ class SlotLeases:
 
     def for_new_task(self, task: Task) -> tuple[AddressLease, SlotAddresses]:
         """Return the lease of a task that has no addresses yet, and the addresses it inherits."""
-        if task.trial_node_id or not keeps_addresses(self._view.get(Service, task.service_id)):
+        if task.is_extra or not keeps_addresses(self._view.get(Service, task.service_id)):
             return AddressLease.TASK, {}
         holders = _holders(self._tasks((task.service_id, task.slot)))
         if holders and not holders[-1].is_terminal:
@@ -82,7 +82,7 @@ class SlotLeases:
         for task in tuple(self._view.tasks_of_service(service_id)):
             if task.address_lease is not AddressLease.TASK or not task.address or task.is_terminal:
                 continue
-            if task.is_wanted and not task.trial_node_id:
+            if task.is_wanted:
                 lease = AddressLease.SLOT if _may_start(task) else AddressLease.PROVISIONAL
                 yield replace(task, address_lease=lease)
             elif _has_started(task):

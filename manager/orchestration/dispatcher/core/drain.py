@@ -199,5 +199,5 @@ def _is_published_on(view: View, service: Service, node_id: NodeId) -> bool:
     ports = service.spec.ports
     return any(port.mode is PortMode.INGRESS for port in ports) or any(
         task.node_id == node_id and not task.is_terminal
-        for task in view.tasks_of_service(service.id)
+        for task in view.tasks_of_service(service.id, include_extra=True)
     )

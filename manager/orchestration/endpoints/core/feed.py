@@ -291,7 +291,10 @@ def _project_network(view: View, network: Network) -> NetworkEntry | None:
 
 
 def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEndpoints | None:
-    tasks, attachments = view.tasks_of_service(service.id), _network_attachments(view, service)
+    tasks, attachments = (
+        view.tasks_of_service(service.id, include_extra=True),
+        _network_attachments(view, service),
+    )
     stack = stack_name(view, service)
     hostname_of = _Hostnames(view, stack).hostname_of
     context = ServiceContext(stack=stack, hostname_of=hostname_of, down_nodes=down_nodes)

@@ -53,7 +53,11 @@ class Routers:
         return before != (self._nodes, self._files)
 
     def _find_nodes(self, view: View) -> None:
-        tasks = (task for service in self._services for task in view.tasks_of_service(service))
+        tasks = (
+            task
+            for service in self._services
+            for task in view.tasks_of_service(service, include_extra=True)
+        )
         self._nodes = frozenset(task.node_id for task in tasks if is_placed(task))
 
 

@@ -16,7 +16,7 @@ from skep.domain.members import is_numbered
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DisruptionBudget, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
@@ -409,9 +409,7 @@ def read_snapshot(
 
     `new_id` generates the IDs of new tasks.
     """
-    tasks = tuple([t for t in view.tasks_of_service(service.id) if t.trial_node_id is None])
-    if provisional := tuple([task for task in tasks if task.destination_id is not None]):
-        tasks = tuple(task for task in tasks if task.destination_id is None)
+    tasks = tuple(view.tasks_of_service(service.id))
     requirements = RequirementsReader(view)
 
     @functools.cache
@@ -465,8 +463,14 @@ def read_snapshot(
             for peer in find_peers(view, service)
         ],
         silent_ns=silent_ns,
-        provisional=provisional,
+        provisional=list_provisional(view, service.id),
     )
+
+
+def list_provisional(view: View, service_id: str) -> tuple[Task, ...]:
+    """Return the tasks that rebalancing runs alongside a service's tasks."""
+    tasks = view.tasks_of_service(service_id, include_extra=True)
+    return tuple([task for task in tasks if task.role is TaskRole.PROVISIONAL])
 
 
 def _nodes(view: View, service: Service, tasks: Iterable[Task]) -> dict[NodeId, Node]:

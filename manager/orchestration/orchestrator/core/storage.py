@@ -44,7 +44,6 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
         return
     # The oldest task in a slot holds the data.
     tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_at_ns, task.id))
-    tasks = [task for task in tasks if task.trial_node_id is None]
     desired = [task for task in tasks if task.is_wanted and task.node_id is not None]
     tasks = [task for task in tasks if _may_own_data(service, task)]
     # After a scale-down, wait until the remaining slot has been determined.

@@ -249,7 +249,7 @@ class Usage:
         if remaining:
             self._requirements[service_id] = dict(remaining)
         if any(_held(cached[revision]) != _held(new) for revision, new in renewed.items()):
-            for task in view.tasks_of_service(service_id):
+            for task in view.tasks_of_service(service_id, include_extra=True):
                 load = self._remove_load(task.node_id or NodeId(""))
                 if load is not None:
                     self._new_nodes[load.node.id] = load.node

@@ -19,7 +19,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import LostVolume, Task, TaskRole, Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
 from skep.manager.orchestration.scheduler.core.filters import (
@@ -76,13 +76,14 @@ class VolumeLocations:
         A pinned task is restricted to its node and uses that node's volumes. The requirements are
         unchanged if any node is allowed.
         """
-        if (node_id := requirements.task.trial_node_id) is not None:
+        node_id = requirements.task.target_node_id
+        if node_id is not None and requirements.task.role is TaskRole.TRIAL:
             # Without `volumes`, the placement records no locations.
             return replace(
                 requirements, nodes=frozenset(self._loads.keys() & {node_id}), volumes=()
             )
         requirements = self._follow_data(requirements)
-        if (node_id := requirements.task.destination_id) is not None:
+        if node_id is not None:
             allowed = self._loads.keys() if requirements.nodes is None else requirements.nodes
             requirements = replace(requirements, nodes=frozenset(allowed & {node_id}))
         for use in requirements.volumes if self._guarded else ():

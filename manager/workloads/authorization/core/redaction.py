@@ -178,8 +178,9 @@ class RedactedView:
         row = self._view.named(kind, name, namespace)
         return None if row is None else self._redact(row)
 
-    def tasks_of_service(self, service_id: str) -> Iterable[Task]:
-        return [self._redact(row) for row in self._view.tasks_of_service(service_id)]
+    def tasks_of_service(self, service_id: str, *, include_extra: bool = False) -> Iterable[Task]:
+        tasks = self._view.tasks_of_service(service_id, include_extra=include_extra)
+        return [self._redact(row) for row in tasks]
 
     def tasks_of_node(self, node_id: str) -> Iterable[Task]:
         return [self._redact(row) for row in self._view.tasks_of_node(node_id)]

@@ -72,7 +72,7 @@ def _nodes_using(view: View, digest: str, reader: str) -> list[Node]:
         if any(name.digest == digest for name in pulled_images(row.spec))
     }
     for service_id in {id_ for id_, _ in specs}:
-        for task in view.tasks_of_service(service_id):
+        for task in view.tasks_of_service(service_id, include_extra=True):
             if task.node_id is not None and (service_id, task.revision) in specs:
                 node_ids[task.node_id] = None
     nodes = (view.get(Node, id_) for id_ in node_ids)

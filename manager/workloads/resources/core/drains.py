@@ -33,7 +33,7 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
         for task in view.tasks_of_node(node.id)
         if task.is_wanted
         and not (task.is_terminal or task.run or task.origin)
-        and not (task.pinned_node_id or task.trial_node_id or is_pinned(view, reader.read(task)))
+        and not (task.pinned_node_id or task.is_extra or is_pinned(view, reader.read(task)))
     }
     drained = {node.id: replace(node, availability=Availability.DRAIN) for node in nodes}
     loads = loads_by_node({node.id: node for node in view.all(Node)} | drained)

@@ -74,7 +74,7 @@ def _tasks_named(view: View, ref: str) -> list[Task]:
 
     def tasks_of(matches: Iterable[Service]) -> list[Task]:
         tasks = (task for service in matches for task in view.tasks_of_service(service.id))
-        return [t for t in tasks if t.slot_name == slot and t.is_wanted and not t.destination_id]
+        return [t for t in tasks if t.slot_name == slot and t.is_wanted]
 
     return tasks_of(candidate for candidate in services if candidate.name == name) or tasks_of(
         candidate for candidate in services if candidate.name.endswith(f"_{name}")

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from skep.domain.base import NodeId, ServiceId, VolumeId, replace
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.rpc.errors import failed_precondition
@@ -182,7 +182,7 @@ def running_tasks(view: View, operation_id: str, *, include_lost: bool = False) 
         for service in view.all(Service)
         if (hold := _find_hold(service, operation_id)) is not None
         for task in view.tasks_of_service(service.id)
-        if hold.covers(task.slot) and not task.trial_node_id and _is_restartable(view, task)
+        if hold.covers(task.slot) and _is_restartable(view, task)
     }
     for volume, lock in _list_locks(view, operation_id):
         users = find_users(view, volume) if lock.is_held else ()
@@ -238,7 +238,9 @@ def find_users(view: View, volume: Volume, node_id: NodeId | None = None) -> lis
         names = [use.name for use in requirements.volumes] if requirements else []
         return volume.name in (*names, *(name for _, name in task.volumes))
 
-    tasks = (task for task in view.all(Task) if not (task.is_terminal or task.trial_node_id))
+    tasks = (
+        task for task in view.all(Task) if not (task.is_terminal or task.role is TaskRole.TRIAL)
+    )
     return [task for task in tasks if (node_id is None or is_on_node(task)) and is_user(task)]
 
 

@@ -93,7 +93,7 @@ def _find_needed(view: View, stack: Stack) -> set[str]:
 def _has_live_tasks(view: View, name: str) -> bool:
     """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
     service = view.named(Service, name)
-    tasks = () if service is None else view.tasks_of_service(service.id)
+    tasks = () if service is None else view.tasks_of_service(service.id, include_extra=True)
     return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)
 
 
