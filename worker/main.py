@@ -33,11 +33,7 @@ from skep.domain.messages.session import NodeDirective
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
-    MEMBERS_ATTRIBUTE,
     RELEASE_ATTRIBUTE,
-    TASK_DNS_ATTRIBUTE,
-    TASK_STREAMS_ATTRIBUTE,
-    TRAFFIC_SPLIT_ATTRIBUTE,
     NodeDescription,
     NodeRole,
 )
@@ -438,6 +434,7 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
 def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
     """Return the base node description, without the netproxy and Docker engine attributes."""
     probing = ((PROBE_ATTRIBUTE, "supported"),) if config.docker else ()
+    seeding = () if can_mount() else ((PROJECT_ATTRIBUTE, UNPRIVILEGED),)
     return NodeDescription(
         hostname=config.name,
         address=config.address,
@@ -450,11 +447,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (RELEASE_ATTRIBUTE, __version__),
             (BOOT_ATTRIBUTE, read_boot_id()),
             *probing,
-            (PROJECT_ATTRIBUTE, "supported" if can_mount() else UNPRIVILEGED),
-            (MEMBERS_ATTRIBUTE, "supported"),
-            (TASK_DNS_ATTRIBUTE, "supported"),
-            (TASK_STREAMS_ATTRIBUTE, "supported"),
-            (TRAFFIC_SPLIT_ATTRIBUTE, "supported"),
+            *seeding,
             *notes,
         ),
         plane=config.plane,

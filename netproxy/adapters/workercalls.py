@@ -32,8 +32,6 @@ from skep.domain.messages.livemetrics import (
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     NO_ENCRYPTION,
-    SUBNETS_ATTRIBUTE,
-    SUBNETS_LIMIT,
 )
 from skep.netproxy.linux.port_holders import port_holders
 from skep.netproxy.network.calls import SERVICE
@@ -47,7 +45,6 @@ from skep.runtime.env import Env, Service
 
 PLANE_NOTE = "network.plane"
 RECORDS_NOTE = "network.unreadable"
-_SUBNETS = (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT))
 
 
 def relay_notes() -> Pairs:
@@ -59,13 +56,12 @@ def relay_notes() -> Pairs:
     return (
         (ENCRYPTION_ATTRIBUTE, f"{NO_ENCRYPTION}: the data plane runs in user space; {remedy}"),
         (PLANE_NOTE, f"{limitation}, {remedy}"),
-        _SUBNETS,
     )
 
 
 def kernel_notes(modes: Iterable[str], others: Pairs) -> Pairs:
     """Return the node attributes that describe the kernel data plane and its `modes`."""
-    return (*others, (PLANE_NOTE, ", ".join(modes)), _SUBNETS)
+    return (*others, (PLANE_NOTE, ", ".join(modes)))
 
 
 def add_facts_handler(

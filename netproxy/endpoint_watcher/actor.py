@@ -348,7 +348,6 @@ class EndpointWatcher(Actor[Message]):
             instance_id=self._identity.instance_id,
             address=self._identity.address,
             boot_id=self._identity.boot_id,
-            can_hold=True,
             has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 

@@ -80,12 +80,3 @@ def serves_dns(spec: ServiceSpec) -> bool:
     """
     targets = [port.target for port in spec.ports] + [port.target for port in spec.exposed]
     return _DNS_PORT in targets or any(use.address for use in spec.task.networks)
-
-
-def needs_task_dns(spec: ServiceSpec) -> bool:
-    """Return whether a spec relies on DNS behavior that nodes lack up to release 0.2.0."""
-    run = spec.task.run
-    if run.container.network_mode:
-        return False
-    test = run.health.test if run.health else ()
-    return bool(run.container.dns or serves_dns(spec) or find_checked_names(spec, test, run.env))

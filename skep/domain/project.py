@@ -12,17 +12,13 @@ import re
 from collections.abc import Iterator
 
 from skep.domain.base import Pairs, lookup
-from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 
 PATHS_LIMIT = 256
 """Maximum number of distinct project paths that a stack mounts."""
 
 PROJECT_ATTRIBUTE = "project-mounts"
-"""The node attribute of agents that can provide the content of project paths.
-
-Its value is `UNPRIVILEGED` if the agent does not run as root, and therefore cannot seed volumes.
-"""
+"""`UNPRIVILEGED` if the agent does not run as root and cannot seed volumes. Otherwise absent."""
 
 UNPRIVILEGED = "unprivileged"
 
@@ -65,11 +61,6 @@ def part_name(stack: str, path: str, number: int) -> str:
     return f"{stack[:36]}_mount-{_hash(path)}.{number}"
 
 
-def needs_agent_support(run: RunSpec) -> bool:
-    """Return whether tasks can run only on nodes that have `PROJECT_ATTRIBUTE`."""
-    return any(mount.project and mount.kind is not MountKind.BIND for mount in run.mounts)
-
-
 def needs_seeding(mount: Mount) -> bool:
     """Return whether the agent must write to the directory of a project mount's volume."""
     has_content = mount.project is not None and bool(mount.project.content or mount.subpath)
@@ -78,16 +69,12 @@ def needs_seeding(mount: Mount) -> bool:
 
 def can_seed_volumes(attributes: Pairs) -> bool:
     """Return whether the agent with these node attributes can seed volumes."""
-    return lookup(attributes, PROJECT_ATTRIBUTE) not in (None, UNPRIVILEGED)
+    return lookup(attributes, PROJECT_ATTRIBUTE) != UNPRIVILEGED
 
 
 def can_provide(attributes: Pairs, mount: Mount) -> bool:
     """Return whether the agent with these node attributes supports a mount's project settings."""
-    if mount.project is None or mount.kind is MountKind.BIND:
-        return True
-    if needs_seeding(mount):
-        return can_seed_volumes(attributes)
-    return lookup(attributes, PROJECT_ATTRIBUTE) is not None
+    return not needs_seeding(mount) or can_seed_volumes(attributes)
 
 
 def _hash(path: str) -> str:

@@ -83,18 +83,6 @@ def with_preserved_fields(
     return with_replicas_of(new, old) if is_kept else new
 
 
-def with_restart_default_of(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
-    """Return the new spec without `may_complete` if it would be added to running tasks.
-
-    Services from before that setting existed keep Swarm's default until their next release, so
-    that deploying the same file again changes nothing.
-    """
-    is_added = new.task.restart == replace(old.task.restart, may_complete=True)
-    if not is_added or release_identity(new) != release_identity(old):
-        return new
-    return replace(new, task=replace(new.task, restart=old.task.restart))
-
-
 def _sorted_files(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
     """Sort file references, because their order in a stack file is not significant."""
     return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id)))

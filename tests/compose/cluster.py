@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.dockerd import BUSYBOX, busybox_files
-from tests.support.local_cluster import ROOT, eventually
+from tests.support.local_cluster import eventually
 from tests.support.servers import DEADLINE_S, Machine, create_machines
 
 SKEP = (sys.executable, "-P", "-m", "skep.cli.main")
@@ -125,7 +125,7 @@ def _install(machine: Machine) -> None:
 @contextlib.contextmanager
 def create_cluster(directory: Path, nodes: int = 3) -> Iterator[Cluster]:
     """Run a cluster. The logs of its machines stay in `directory`."""
-    with create_machines(directory, nodes + 1, ROOT) as machines:
+    with create_machines(directory, nodes + 1) as machines:
         cluster = Cluster(machines)
         cluster.create()
         yield cluster

@@ -22,7 +22,7 @@ from tests.durability.cluster import (
     Database,
     DataLossError,
 )
-from tests.support.local_cluster import ROOT, eventually
+from tests.support.local_cluster import eventually
 from tests.support.servers import DEADLINE_S, Machine
 
 Operation = Callable[[Cluster, Random], None]
@@ -32,17 +32,16 @@ Backup = Mapping[Database, set[int]]
 USAGE, TIMED_OUT, REFUSED, ROLLED_BACK = 2, 3, 5, 6
 
 
-def upgrade(cluster: Cluster, _: Random) -> None:
-    """Restart Skep from these sources, node by node and the manager last. No server may restart."""
+def restart_skep(cluster: Cluster, _: Random) -> None:
+    """Restart Skep as an upgrade does: node by node, the manager last. No server may restart."""
     servers = set(cluster.client.servers())
     for machine in (*cluster.workers, cluster.manager):
         machine.stop_skep()
-        machine.release = ROOT
         machine.start_skep()
     for machine in cluster.workers:
         cluster.wait_for_node(machine, "ready")
     cluster.verify()
-    assert set(cluster.client.servers()) == servers, "the upgrade restarted a database"
+    assert set(cluster.client.servers()) == servers, "restarting Skep restarted a database"
     cluster.skep("volume", "ls")
 
 
@@ -185,21 +184,17 @@ def restore_cluster(cluster: Cluster, random: Random) -> None:
             cluster.skep("volume", "restore", _find_volume(cluster, database), "--existing", *node)
 
 
-# SHARED is fenced only from its first deploy after the upgrade.
-_NEED_FENCING: tuple[Operation, ...] = (disconnect_node, power_off_node)
 OPERATIONS: tuple[Operation, ...] = (
-    *(update, restart, crash, roll_back_services, roll_back_stack, rename, drain),
+    *(update, restart, crash, roll_back_services, roll_back_stack, rename, drain, restart_skep),
     *(change_constraints, scale, disconnect_node, power_off_node, remove_node, restore_cluster),
 )
 
 
 def plan(random: Random, count: int) -> list[Operation]:
-    """Return `count` operations: the upgrade, then each other kind at least once."""
-    operations = [*OPERATIONS, *random.choices(OPERATIONS, k=count - len(OPERATIONS) - 1)]
-    while True:
-        random.shuffle(operations)
-        if set(_NEED_FENCING).isdisjoint(operations[: operations.index(update)]):
-            return [upgrade, *operations]
+    """Return `count` operations, with each kind at least once."""
+    operations = [*OPERATIONS, *random.choices(OPERATIONS, k=count - len(OPERATIONS))]
+    random.shuffle(operations)
+    return operations
 
 
 def _scale(cluster: Cluster, databases: Sequence[Database], replicas: int) -> None:

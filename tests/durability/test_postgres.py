@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.durability import operations
-from tests.durability.cluster import SHARED, Cluster, DataLossError
+from tests.durability.cluster import Cluster
 
 OPERATION_COUNT = 30
 
@@ -23,15 +23,3 @@ def test_random_operations_lose_no_commit(cluster: Cluster) -> None:
         cluster.verify()
     client = cluster.client
     cluster.log(f"{client.total} commits; {client.forgotten} were newer than a restored backup")
-
-
-def test_update_loses_commits_with_previous_release(cluster: Cluster) -> None:
-    operations.update(cluster, Random(0))
-    with pytest.raises(DataLossError, match=r"anonymous lost \d+ .* image lost \d+ ") as error:
-        cluster.verify()
-    cluster.log(str(error.value))
-
-
-def test_drain_runs_two_servers_with_previous_release(cluster: Cluster) -> None:
-    cluster.skep("node", "update", "--availability=drain", "--wait", cluster.locate(SHARED).name)
-    assert SHARED.name in cluster.client.overlaps

@@ -40,7 +40,6 @@ TABLE = {
     "node loss": (NODE, NODE, NODE, NODE, FENCING, FENCING, ANY),
     "node removal": (DECISION, DECISION, DECISION, DECISION, FENCING, FENCING, ANY),
     "cluster restore": (DECISION, DECISION, DECISION, DECISION, DECISION, DECISION, ANY),
-    "upgrade of Skep, then update": (SAME, SAME, SAME, SAME, ANY, ANY, ANY),
 }
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tests.support import netns
-from tests.support.local_cluster import eventually
+from tests.support.local_cluster import ROOT, eventually
 from tests.support.machines import MODULES
 
 T = TypeVar("T")
@@ -55,12 +55,11 @@ exec docker-init -- sleep infinity
 
 
 class Machine:
-    """A simulated machine that runs Skep from the source tree at `release`."""
+    """A simulated machine that runs Skep."""
 
-    def __init__(self, lab: netns.Lab, name: str, directory: Path, release: Path) -> None:
+    def __init__(self, lab: netns.Lab, name: str, directory: Path) -> None:
         self.name = name
         self.address = lab.address(name)
-        self.release = release
         self.node_ids: set[str] = set()
         self._lab = lab
         self._disk = directory / name
@@ -174,18 +173,18 @@ class Machine:
         return {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": "/srv/home",
-            "PYTHONPATH": str(self.release),
+            "PYTHONPATH": str(ROOT),
             "NO_COLOR": "1",
             "PYTHONUNBUFFERED": "1",
         }
 
 
 @contextlib.contextmanager
-def create_machines(directory: Path, count: int, release: Path) -> Iterator[list[Machine]]:
+def create_machines(directory: Path, count: int) -> Iterator[list[Machine]]:
     """Provide machines n1, n2 and so on, not yet installed. Their logs stay in `directory`."""
     (directory / "shared/volumes").mkdir(parents=True, mode=0o700)
     with netns.lab(count) as lab:
-        machines = [Machine(lab, name, directory, release) for name in lab.nodes]
+        machines = [Machine(lab, name, directory) for name in lab.nodes]
         try:
             yield machines
         finally:

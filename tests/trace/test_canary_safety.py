@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import ClusterId, pairs, replace
-from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, TRAFFIC_SPLIT_ATTRIBUTE
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, UpdateStrategy
@@ -123,18 +122,6 @@ def test_release_cannot_interrupt_a_rolling_update_but_can_follow_an_abort() -> 
     abort(stage)
     stage.update(web(4))
     assert exposed(stage) == [2, 2, 2, 2]
-
-
-def test_router_on_an_old_node_rejects_a_release_with_routes() -> None:
-    stage = cluster()
-    stage.create(ROUTER)
-    stage.create(web(1))
-    stage.run()
-    for name in ("w1", "w2", "w3"):
-        with pytest.raises(CallError, match="cannot divide requests"):
-            stage.update(web(2))
-        stage.register(name, attributes=((SUBNETS_ATTRIBUTE, "8"), (TRAFFIC_SPLIT_ATTRIBUTE, "1")))
-    assert stage.update(web(2)).canary is not None
 
 
 @pytest.mark.parametrize("strategy", [UpdateStrategy.CANARY, UpdateStrategy.BLUE_GREEN])

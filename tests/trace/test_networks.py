@@ -10,7 +10,7 @@ import pytest
 from skep.domain.base import NetworkId, TaskId, replace
 from skep.domain.host_networks import ROUTES_ATTRIBUTE
 from skep.domain.messages.control import UpdateNetworkRequest
-from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, SUBNETS_LIMIT
+from skep.domain.rows.nodes import SUBNETS_LIMIT
 from skep.domain.rows.objects import Attachment, Cluster, Network, Service, Task, TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -294,22 +294,6 @@ def test_a_full_network_grows_and_its_tasks_keep_their_addresses() -> None:
     assert row(stage, "later").subnet == "10.0.32.0/24"
 
 
-def test_full_network_grows_once_all_nodes_are_upgraded() -> None:
-    stage = stage_with(net())
-    stage.register("n3", attributes=())
-    stage.create(on("back", replicas=253))
-    stage.run()
-    [waiting] = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
-    assert waiting.status.error == (
-        "network back has no free address: all 253 addresses in 10.0.0.0/24 are in use, and it "
-        "cannot be expanded until all nodes run this version of Skep: upgrade n3"
-    )
-    stage.register("n3")
-    stage.lead()
-    stage.run()
-    assert stage.store.tables.get(Task, waiting.id).status.state is TaskState.RUNNING
-
-
 def test_down_node_does_not_block_network_growth() -> None:
     stage = stage_with(net())
     stage.register("n3", attributes=())
@@ -330,7 +314,7 @@ def test_subnets_avoid_node_addresses() -> None:
 
 
 def register_with_routes(stage: Stage, name: str, routes: str) -> None:
-    stage.register(name, attributes=((SUBNETS_ATTRIBUTE, "8"), (ROUTES_ATTRIBUTE, routes)))
+    stage.register(name, attributes=((ROUTES_ATTRIBUTE, routes),))
 
 
 @pytest.mark.parametrize("wide_route", ["", "10.0.0.0/8", "0.0.0.0/0"])

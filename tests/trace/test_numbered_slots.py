@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import pairs, replace
-from skep.domain.rows.nodes import MEMBERS_ATTRIBUTE, SUBNETS_ATTRIBUTE, Availability
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import AddressLease, Cluster, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.container import ContainerSpec
@@ -29,7 +29,6 @@ from skep.manager.orchestration.allocator.core import slots
 from skep.manager.orchestration.services.stopped import as_started, as_stopped
 from tests.trace.support.stage import Stage, spec
 
-ATTRIBUTES = ((MEMBERS_ATTRIBUTE, "supported"), (SUBNETS_ATTRIBUTE, "8"))
 DATA = Mount(kind=MountKind.VOLUME, source="data-{{.Task.Slot}}", target="/data")
 NODES = ("n1", "n2", "n3")
 
@@ -53,10 +52,10 @@ def movable(release: str = "1", **changes: Any) -> ServiceSpec:
     return db(release, mounts=(), engine=DOCKER, image="db", container=container, **changes)
 
 
-def start(service: ServiceSpec, attributes: Any = ATTRIBUTES) -> Stage:
+def start(service: ServiceSpec) -> Stage:
     stage = Stage()
     for node in NODES:
-        stage.register(node, attributes=attributes)
+        stage.register(node)
     stage.create_network(NetworkSpec(name="back", subnet="10.1.0.0/28"))
     stage.create(service)
     stage.run()
@@ -104,7 +103,7 @@ def _reboot_all(stage: Stage) -> None:
         stage.kill_node(node)
     stage.run()
     for node in NODES:
-        stage.register(node, attributes=ATTRIBUTES)
+        stage.register(node)
 
 
 def _drain_and_activate(stage: Stage) -> None:
@@ -228,7 +227,7 @@ def test_reaper_retains_the_task_that_reserves_the_addresses() -> None:
     assert addresses(stage) == before
 
 
-def test_tasks_that_predate_the_upgrade_keep_their_addresses() -> None:
+def test_tasks_that_predate_the_numbering_keep_their_addresses() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(slots, "keeps_addresses", lambda _: False)
         stage = start(db())
@@ -236,19 +235,6 @@ def test_tasks_that_predate_the_upgrade_keep_their_addresses() -> None:
     before = addresses(stage)
     stage.lead()
     _update(stage)
-    stage.run()
-    assert addresses(stage) == before
-
-
-def test_addresses_of_a_task_assigned_to_an_older_agent_never_change() -> None:
-    stage = start(db(replicas=1), attributes=ATTRIBUTES[1:])
-    stage.update(db("2", replicas=1))
-    stage.settle()
-    prepared = stage.task("db.1")
-    stage.run()
-    assert [task.attachments for task in running(stage)] == [prepared.attachments]
-    before = addresses(stage)
-    stage.fail("db.1")
     stage.run()
     assert addresses(stage) == before
 
@@ -301,7 +287,7 @@ def test_gaps_between_slots_are_filled_first_and_move_no_task() -> None:
 
 def test_scaling_down_keeps_the_slot_with_retained_anonymous_volumes() -> None:
     stage = start(movable(replicas=2))
-    # An earlier release left slot 2 as the only replica, and the service was scaled up since.
+    # Slot 2 was left as the only replica, and the service was scaled up since.
     retained = replace(stage.task("db.2"), retains_volumes=True, volumes=(("/data", "f" * 64),))
     stage.store.commit(lambda tx: tx.update(retained))
     stage.update(movable(replicas=1))

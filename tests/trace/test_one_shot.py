@@ -136,15 +136,6 @@ def test_dependents_start(stage: Stage, condition: Condition) -> None:
     assert update(stage).state is UpdateState.COMPLETED
 
 
-def test_an_existing_service_keeps_its_policy_until_its_next_release(stage: Stage) -> None:
-    deploy(stage, init(may_complete=False))
-    wait(stage, 10.0)
-    deploy(stage, init())
-    assert (stage.stack().revision, stage.service("init").revision) == (1, 1)
-    deploy(stage, init(2))
-    assert stage.service("init").spec.may_complete
-
-
 def test_adding_a_restart_policy_restarts_a_done_service(stage: Stage) -> None:
     deploy(stage, init())
     finish(stage)

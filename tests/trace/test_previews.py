@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, Node
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.order import Condition, Dependency
@@ -26,9 +26,7 @@ def stage() -> Stage:
     """Return a cluster with two empty nodes that support shared volumes."""
     stage = Stage()
     for name in ("n1", "n2"):
-        stage.register(
-            name, attributes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"), (SUBNETS_ATTRIBUTE, "8"))
-        )
+        stage.register(name, attributes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"),))
     return stage
 
 

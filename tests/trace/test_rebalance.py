@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.nodes import TASK_STREAMS_ATTRIBUTE, Availability
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.rebalance import (
     CancelRebalanceRequest,
@@ -23,7 +23,6 @@ from skep.domain.rows.rebalance import (
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.states import TaskState, Writer
 from skep.domain.spec.service import (
-    DOCKER,
     DisruptionBudget,
     Placement,
     Port,
@@ -254,10 +253,3 @@ def test_moving_task_can_be_restarted(stage: Stage, by_name: bool) -> None:
     wait(stage, 30)
     assert count(stage).total() == 2
     assert move.task_id not in {task.id for task in stage.tasks() if task.is_wanted}
-
-
-def test_single_container_stays_until_its_node_can_report_volumes(stage: Stage) -> None:
-    crowd(stage, *(spec(name, engine=DOCKER, image="postgres") for name in "ab"))
-    assert plan(stage) == []
-    stage.register("n1", attributes=((TASK_STREAMS_ATTRIBUTE, "supported"),))
-    assert len(plan(stage)) == 1

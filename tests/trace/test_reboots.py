@@ -9,11 +9,9 @@ import pytest
 
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs, replace
 from skep.domain.messages.session import SESSION_FORMAT, RegisterRequest
-from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
-    MEMBERS_ATTRIBUTE,
     REBOOT_ATTRIBUTE,
     REBOOT_ERROR_ATTRIBUTE,
     RELEASE_ATTRIBUTE,
@@ -48,8 +46,7 @@ TIMEOUT_S = 20
 
 
 def boot(stage: Stage, name: str, boot_id: str = "first", *more: tuple[str, str]) -> None:
-    features = (REBOOT_ATTRIBUTE, PROJECT_ATTRIBUTE, MEMBERS_ATTRIBUTE)
-    attributes: Pairs = (*((key, "supported") for key in features), (BOOT_ATTRIBUTE, boot_id))
+    attributes: Pairs = ((REBOOT_ATTRIBUTE, "supported"), (BOOT_ATTRIBUTE, boot_id))
     stage.register(name, attributes=(*attributes, *more))
 
 
@@ -159,7 +156,7 @@ def test_error_of_the_agent_ends_only_its_own_reboot(stage: Stage) -> None:
 def test_rejections_change_nothing(stage: Stage) -> None:
     stage.register("n2")
     stage.mark_down("n3")
-    for name, error in (("n2", "too old"), ("n3", "it is down")):
+    for name, error in (("n2", "reboot it manually"), ("n3", "it is down")):
         with pytest.raises(CallError, match=error):
             start(stage, "n1", name)
     change(stage, "n2", description=replace(stage.node("n2").description, address="127.32.0.2"))

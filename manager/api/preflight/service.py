@@ -165,7 +165,7 @@ class Preflight:
             if own is None or not own.taken_ports:
                 break
         if own is None:
-            return (f"{skipped} runs an earlier release, or its netproxy is not responding",)
+            return (f"{skipped} has no responding netproxy",)
         subject = verdict.Subject(node.name, address, location is not None, is_manager=True)
         findings = verdict.evaluate(subject, checks, own, results)
         taken = [
@@ -200,7 +200,7 @@ class Preflight:
                     address, EXCHANGE, request, deadline_s=MANAGER_DEADLINE_S
                 )
         except CallError:
-            return ()  # The manager is down or runs an earlier release.
+            return ()  # The manager is down.
         return codec.decode(NodeExchanges, response).nodes
 
     async def _serve_exchange(self, data: bytes) -> bytes:
@@ -211,7 +211,7 @@ class Preflight:
         return codec.encode(NodeExchanges(nodes=tuple(filter(None, (q.result() for q in queries)))))
 
     async def _query_netproxy(self, part: NodeExchange) -> NodeExchange | None:
-        # An earlier release ignores the exchange, and responds to the ping.
+        # The ping gets a response even if there is no exchange.
         query = NetworkQuery(id=self.env.ids.new_id(), is_ping=True, exchange=part.exchange)
         diagnoses, _ = await self.endpoints.query(query, part.node_id, NETPROXY_TIMEOUT_S)
         if not diagnoses:

@@ -17,7 +17,7 @@ from skep.manager.database.store.store import Store
 from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 
-# A node normally responds within milliseconds. Agents of release 0.2.0 never respond.
+# A node normally responds within milliseconds.
 POLL_DEADLINE_S = 2.0
 
 

@@ -14,11 +14,9 @@ from skep.domain.messages.execution import (
     TaskAction,
     TaskJob,
 )
-from skep.domain.rows.nodes import Node, supports_task_streams
 from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
-from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.permissions import check_exec
@@ -48,11 +46,7 @@ class ForwardProxy:
         if job is None or job.action is not TaskAction.CONNECT or not 0 < job.port <= PORT_LIMIT:
             raise CallError(Code.INVALID_ARGUMENT, "job: a task, 'connect' and a port are required")
         task = await self.execs.get_running_task(job.task, FORWARD, check_exec)
-        node = self.execs.store.tables.get(Node, task.node_id or "")
-        if node is None or not supports_task_streams(node):
-            raise failed_precondition(
-                f"the node of task {task.name} does not support port forwarding; upgrade Skep on it"
-            )
+        assert task.node_id is not None
         self._audit(f"{task.name}:{job.port}")
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
@@ -66,7 +60,7 @@ class ForwardProxy:
             ),
             is_confined=is_limited(current_caller.get()),
         )
-        await self.execs.run_on_node(stream, node.id, message, sessions)
+        await self.execs.run_on_node(stream, task.node_id, message, sessions)
 
     def _audit(self, subject: str) -> None:
         caller, now = current_caller.get(), self.execs.env.now()

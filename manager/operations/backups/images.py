@@ -140,9 +140,7 @@ async def export_image(node: ImageConnection, image: Image) -> AsyncIterator[byt
             request = ReadBlobRequest(image=image.digest, digest=blob.digest, offset=offset)
             data = (await node.call(PushInput(read=request))).data
             if len(data) != min(READ_BYTES, blob.size_bytes - offset):
-                raise failed_precondition(
-                    f"blob {blob.digest} is truncated, or the node runs an earlier release"
-                )
+                raise failed_precondition(f"blob {blob.digest} is truncated")
             digest.update(data)
             yield data
         if f"sha256:{digest.hexdigest()}" != blob.digest:

@@ -97,7 +97,6 @@ class _Subscriber:
     paths: PathReport = NO_FAILURES
     suspects: PathSuspects = field(default_factory=PathSuspects)
     is_behind_nat: bool = False
-    can_hold: bool = False
     activity: tuple[ServiceActivity, ...] = ()
 
     @property
@@ -194,7 +193,6 @@ class EndpointServer:
                 is_at_node_address=self._is_at_node_address(subscriber),
                 paths=subscriber.paths,
                 is_behind_nat=subscriber.is_behind_nat,
-                can_hold=subscriber.can_hold,
                 activity=subscriber.activity,
             )
             for subscriber in self._subscribers.values()
@@ -310,7 +308,6 @@ class EndpointServer:
             self._streams_by_node[header.node_id] -= 1
 
     async def _serve_subscriber(self, stream: Stream, header: FollowRequest) -> None:
-        # Release 0.2.0 sends no address.
         address = header.address or peer_host(stream.peer)
         self._reject_duplicate(header.node_id, header.instance_id, address, header.boot_id)
         await self._catch_up()
@@ -318,7 +315,6 @@ class EndpointServer:
         subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
         subscriber.address, subscriber.boot_id = address, header.boot_id
         subscriber.is_behind_nat = is_behind_nat(address, peer_host(stream.peer))
-        subscriber.can_hold = header.can_hold
         has_router = self._routers.files_for(header.node_id) is not None
         # If no service has labels, there are no labels to send to a node that runs a router.
         subscriber.has_labels = header.has_labels or (has_router and not self.feed.has_labels)

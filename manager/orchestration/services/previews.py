@@ -12,7 +12,7 @@ from skep.manager.database.store.core.tables import View
 def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
     """Return the allowances granted by the preview's last deploy and by the production stack.
 
-    `preview` is None for a preview deployed by Skep 0.2.0, which has no allowances.
+    `preview` is None for a stack that has only a lifetime. Such a stack has no allowances.
     """
     return () if preview is None else (*preview.allow, *find_offers(view, preview))
 

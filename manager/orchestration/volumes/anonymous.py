@@ -3,8 +3,7 @@
 Image-declared volumes are discovered by the worker. It reports them after preparing a task, and
 does not start the task until the leader has recorded them and listed them in `Task.volumes`. No
 data is therefore written to a volume that the cluster does not track. A task that is already
-running, from before an upgrade or a scale-down to one replica, has its volumes recorded in the same
-way.
+running after a scale-down to one replica has its volumes recorded in the same way.
 """
 
 from __future__ import annotations

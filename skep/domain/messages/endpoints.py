@@ -331,8 +331,6 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     """The IP address of the netproxy's machine."""
     boot_id: str = ""
     """In a mesh, the kernel's boot ID, which identifies the machine instead of its address."""
-    can_hold: bool = False
-    """Whether the netproxy can hold connections to sleeping services."""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):

@@ -126,8 +126,6 @@ class NetproxyProgress(Struct, frozen=True, kw_only=True):
     paths: PathReport = NO_FAILURES
     is_behind_nat: bool = False
     """Whether the netproxy advertises a private address, but connects from a public one."""
-    can_hold: bool = False
-    """Whether the netproxy can hold connections to sleeping services."""
     activity: tuple[ServiceActivity, ...] = ()
 
 

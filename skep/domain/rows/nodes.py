@@ -25,8 +25,6 @@ ENCRYPTION_ATTRIBUTE = "network.encryption"
 WIREGUARD_KEY_ATTRIBUTE = "network.wireguard-key"
 """The node's public WireGuard key, in base64. Absent if the node cannot encrypt."""
 
-SUBNETS_ATTRIBUTE = "network.subnets"
-"""How many subnets per network the node's netproxy supports. Absent if it supports only one."""
 
 PORTS_ATTRIBUTE = "network.ports"
 """The node's `OverlayPorts`. Absent if they are the defaults."""
@@ -45,30 +43,16 @@ ENGINE_ATTRIBUTE = "docker.id"
 """The ID of the node's Docker engine. Cloned machines may share it."""
 
 ENGINE_DATA_ATTRIBUTE = "docker.data"
-"""The engine's host name and data root, which distinguish engines with the same ID. Agents of Skep
-0.2.0 do not report it.
-"""
+"""The engine's host name and data root, which distinguish engines with the same ID."""
 
 BOOT_ATTRIBUTE = "boot"
 """The kernel's random boot ID, which is unique across machines."""
 
 REBOOT_ATTRIBUTE, REBOOT_SUPPORTED = "reboot", "supported"
-"""Whether the agent may reboot its machine. Agents of Skep 0.2.0 do not report it."""
+"""Whether the agent may reboot its machine."""
 
 REBOOT_ERROR_ATTRIBUTE = "reboot.error"
 """The ID of the last reboot that the agent failed to start, followed by ": " and the reason."""
-
-TASK_DNS_ATTRIBUTE = "task-dns"
-"""Present if the node provides what `skep.domain.own_names.needs_task_dns` looks for."""
-
-MEMBERS_ATTRIBUTE = "members"
-"""Present if the node's agent runs readiness checks, leader checks and built-in probes."""
-
-TASK_STREAMS_ATTRIBUTE = "task-streams"
-"""Present if the node's agent supports one-off runs and port forwarding."""
-
-TRAFFIC_SPLIT_ATTRIBUTE = "traffic-split"
-"""Present if the node can make its ingress router divide requests between two revisions."""
 
 
 class OverlayPorts(NamedTuple):
@@ -90,11 +74,6 @@ def parse_overlay_ports(attributes: Pairs) -> OverlayPorts:
     match = re.fullmatch(r"vxlan ([0-9]{1,5}), wireguard ([0-9]{1,5})", text)
     ports = OverlayPorts(int(match[1]), int(match[2])) if match else OverlayPorts()
     return ports if all(0 < port < 1 << 16 for port in ports) else OverlayPorts()
-
-
-def supports_task_streams(node: Node) -> bool:
-    """Return whether a node supports one-off runs and port forwarding."""
-    return lookup(node.description.attributes, TASK_STREAMS_ATTRIBUTE) is not None
 
 
 def can_encrypt(attributes: Pairs) -> bool:

@@ -79,7 +79,7 @@ class Stack(Object, frozen=True, kw_only=True):
     expires_at_ns: int | None = msgspec.field(default=None, name="expires_ns")
     """For a preview, the wall time at which it is removed along with its volumes."""
     preview: PreviewSpec | None = None
-    """For a preview, the settings of its last deploy. Absent if it was deployed by Skep 0.2.0."""
+    """For a preview, the settings of its last deploy."""
     removed_by: str = ""
     """The user who requested the removal, such as "deployer anna". The remaining steps run on
     behalf of this user.
@@ -136,18 +136,17 @@ class StackRevision(Object, frozen=True, kw_only=True):
     partial: PartialRollback | None = None
     """Set if an automatic rollback was partial, leaving some services on their new version."""
     is_checked: bool = False
-    """Whether all of its specs were authorized when they were stored. Skep 0.2.0 skipped this check
-    for jobs that a rollback stored without creating them.
+    """Whether all of its specs were authorized when they were stored. This is false for the
+    revisions that record the changes of Docker clients, which are authorized service by service.
     """
     is_automatic: bool = False
-    """Whether an automatic rollback created it, rather than a deploy. Skep 0.2.0 did not set
-    this."""
+    """Whether an automatic rollback created it, rather than a deploy."""
     confined_services: tuple[str, ...] = ()
     """The services whose specs come from a deployer; see `Revision.is_confined`. A rollback needs
     this to recreate a removed service, because the service's own revisions no longer exist.
     """
     author: str = ""
-    """The user who deployed it, such as "deployer anna". Skep 0.2.0 did not record this."""
+    """The user who deployed it, such as "deployer anna"."""
     message: str = ""
     """The author's description of the release."""
     git_commit: str = ""

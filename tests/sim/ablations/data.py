@@ -18,7 +18,6 @@ from skep.manager.api.control.core import stacks
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator import actor as orchestrator
 from skep.manager.orchestration.orchestrator.core import desired_slots, snapshot
-from skep.manager.orchestration.orchestrator.core import storage as recording
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core import storage as placement
 from skep.manager.orchestration.scheduler.core import volumes
@@ -32,7 +31,6 @@ from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
 from tests.sim.scenarios.replacements import replace_safely
 
 Removal = Callable[[pytest.MonkeyPatch], None]
-UPGRADE = "upgrade of Skep, then update"
 
 
 def _stub(owner: object, name: str, result: object) -> Removal:
@@ -69,11 +67,6 @@ def _start_before_recording(patch: pytest.MonkeyPatch) -> None:
         return "" if "anonymous volumes" in reason else reason
 
     patch.setattr(agent, "start_blocker", ignore_volumes)
-
-
-def _skip_adoption(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(recording, "is_single_replica", lambda _: False)
-    patch.setattr(recording, "_adopt_from_predecessor", lambda *_: True)
 
 
 def _move_bind_mounts(patch: pytest.MonkeyPatch) -> None:
@@ -160,16 +153,7 @@ DATA = {
     "anonymous volumes are recorded before the start": Ablation(
         _start_before_recording, "unrecorded-volume", range(3), (EMPTY_STORAGE,)
     ),
-    "anonymous volumes are adopted after an upgrade": _during_replacement(
-        UPGRADE, EMPTY_STORAGE, _skip_adoption
-    ),
-    "a successor waits for its predecessor's volumes": _during_replacement(
-        "update during an upgrade", EMPTY_STORAGE, _stub(recording, "_adopt_from_predecessor", True)
-    ),
     "bind mounts pin their tasks": _during_replacement("update", EMPTY_STORAGE, _move_bind_mounts),
-    "bind mounts are recorded after an upgrade": _during_replacement(
-        UPGRADE, EMPTY_STORAGE, _stub(recording, "_record_bind_mounts", None)
-    ),
     "a network mount moves only to nodes that have it": _during_replacement(
         "drain with few network mounts",
         EMPTY_STORAGE,

@@ -29,7 +29,7 @@ def _skip_deferred_checks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _skip_stored_specs(patch: pytest.MonkeyPatch) -> None:
-    """As in Skep 0.2.0, also skip checking a spec until a call applies it to a service."""
+    """Also skip checking a spec until a call applies it to a service."""
     _skip_deferred_checks(patch)
     patch.setattr(permissions, "_find_stored_specs", lambda _: ())
 

@@ -68,14 +68,10 @@ class _History:
 
 
 class DataChecker:
-    """Calls `fail` with a service name and a violation.
-
-    Clear `expects_fencing` while services are deployed by a release without default fencing.
-    """
+    """Calls `fail` with a service name and a violation."""
 
     def __init__(self, fail: Callable[[str, str], None]) -> None:
         self.fail = fail
-        self.expects_fencing = True
         self._now = 0
         self._generations = itertools.count(1)
         self._services: dict[ServiceId, _History] = {}
@@ -128,7 +124,7 @@ class DataChecker:
         is_unknown = any(mount.kind is MountKind.BIND for mount in mounts) and not any(
             lookup(node.description.attributes, MOUNTS_ATTRIBUTE) for node in tables.all(Node)
         )
-        if opts_out or is_unknown or not _is_single(spec) or not self.expects_fencing:
+        if opts_out or is_unknown or not _is_single(spec):
             history.unfenced_at = min(history.unfenced_at, self._now)
         name = self._original_name(service.name)
         self._movable.update((name, mount.target) for mount in mounts if mount.is_movable)

@@ -15,15 +15,9 @@ from skep.domain.messages.livemetrics import (
     RouterCounters,
 )
 from skep.domain.messages.session import Assignment, NodeDirective
-from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
-    MEMBERS_ATTRIBUTE,
     MTU_ATTRIBUTE,
-    SUBNETS_ATTRIBUTE,
-    SUBNETS_LIMIT,
-    TASK_STREAMS_ATTRIBUTE,
-    TRAFFIC_SPLIT_ATTRIBUTE,
     NodeDescription,
     RemovedVolume,
 )
@@ -189,11 +183,6 @@ class Worker:
                 engines=self.engines,
                 plane=KERNEL,
                 attributes=(
-                    (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
-                    (PROJECT_ATTRIBUTE, "supported"),
-                    (TASK_STREAMS_ATTRIBUTE, "supported"),
-                    (TRAFFIC_SPLIT_ATTRIBUTE, "supported"),
-                    (MEMBERS_ATTRIBUTE, "supported"),
                     *boot,
                     *(((MTU_ATTRIBUTE, "1500"),) if self.overlay else ()),
                     *self.volumes.notes,

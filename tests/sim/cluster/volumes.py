@@ -56,15 +56,12 @@ class _Container:
 class MachineVolumes:
     """One machine's volumes and host paths. `shared` is the same for all machines.
 
-    `notes` holds the node attributes that the agent reports about them. If `reports_volumes` is
-    false, the machine behaves as in Skep 0.2.0: anonymous volumes are unknown to the agent and are
-    deleted with the container.
+    `notes` holds the node attributes that the agent reports about them.
     """
 
     def __init__(self, machine: str, shared: dict[str, Directory]) -> None:
         self.machine = machine
         self.notes: Pairs = ()
-        self.reports_volumes = True
         self.local: dict[str, Directory] = {}
         self._shared = shared
         self._has_network_mount = False
@@ -109,7 +106,7 @@ class MachineVolumes:
     def list_anonymous(self, task_id: TaskId) -> Pairs:
         """Return what the engine reports as a task's anonymous volumes, as (target, name)."""
         container = self._containers.get(task_id)
-        return container.anonymous if container is not None and self.reports_volumes else ()
+        return container.anonymous if container is not None else ()
 
     def list_mounts(self, task_id: TaskId) -> list[Mounted]:
         """Return the directories of a prepared task. Missing ones are created empty."""

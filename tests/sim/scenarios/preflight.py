@@ -52,7 +52,7 @@ NEW_ADDRESS, NAT_ADDRESS = "192.0.2.100", "203.0.113.1"
 DEADLINE_S = 20.0
 # The time for agents and netproxies to reconnect after a partition.
 RECOVERY_S = 8.0
-FAULTS = ("none", "down", "firewall", "paused", "earlier release")
+FAULTS = ("none", "down", "firewall", "paused", "no prober")
 
 
 class Case(NamedTuple):
@@ -140,8 +140,10 @@ class _Run:
     async def _inject(self, fault: str, victim: Worker) -> None:
         for worker in self.cluster.workers:
             assert worker.network is not None
-            is_old = worker is victim and fault == "earlier release"
-            worker.network.network.run_exchange = None if is_old else exchange.ExchangeRunner().run
+            is_silent = worker is victim and fault == "no prober"
+            worker.network.network.run_exchange = (
+                None if is_silent else exchange.ExchangeRunner().run
+            )
         if fault in ("down", "firewall"):
             self.underlay.unreachable.add(victim.address)
         if fault == "paused":

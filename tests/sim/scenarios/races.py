@@ -10,7 +10,6 @@ from functools import partial
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
 from skep.domain.spec.service import Fencing, Placement, ServiceSpec
-from tests.sim.cluster import lifecycle
 from tests.sim.cluster.database_stacks import IMMEDIATE_S, Databases
 from tests.sim.cluster.databases import Kind
 from tests.sim.cluster.operator_services import Bad, with_release
@@ -23,16 +22,6 @@ def _opt_out_of_fencing(databases: Databases) -> None:
     """Disable fencing, which prevents all overlap and would mask the other safeguards."""
     for kind, spec in databases.specs.items():
         databases.specs[kind] = replace(spec, fencing=Fencing.KEEP)
-
-
-async def _update_during_upgrade(databases: Databases) -> None:
-    """Deploy before the upgraded agent of the home node has reported anything."""
-    with lifecycle.previous_release(databases.cluster):
-        await databases.create()
-    databases.home.agent.pause()
-    await databases.deploy(partial(with_release, name="next"))
-    await asyncio.sleep(1.0)
-    databases.home.agent.resume()
 
 
 async def _drain_stuck_writer(databases: Databases) -> None:
@@ -145,7 +134,6 @@ async def _scale_to_one_while_replicas_stop(databases: Databases) -> None:
 
 
 RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
-    "update during an upgrade": _update_during_upgrade,
     "drain of a stuck writer": _drain_stuck_writer,
     "drain with few network mounts": _drain_with_few_network_mounts,
     "rename without pruning": _rename_without_pruning,

@@ -160,13 +160,6 @@ async def _restore_cluster(databases: Databases) -> None:
     await databases.recover_data()
 
 
-async def _upgrade(databases: Databases) -> None:
-    with lifecycle.previous_release(databases.cluster):
-        await databases.create()
-    await asyncio.sleep(IMMEDIATE_S)
-    await databases.deploy(partial(with_release, name="next"))
-
-
 WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "update": _update,
     "service restart": _restart,
@@ -183,7 +176,6 @@ WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "node loss": _lose_node,
     "node removal": _remove_node,
     "cluster restore": _restore_cluster,
-    "upgrade of Skep, then update": _upgrade,
 }
 """The rows of the table in docs/storage.md."""
 

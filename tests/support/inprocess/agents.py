@@ -15,11 +15,6 @@ from skep.domain.messages import endpoints, session
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
-    MEMBERS_ATTRIBUTE,
-    SUBNETS_ATTRIBUTE,
-    SUBNETS_LIMIT,
-    TASK_STREAMS_ATTRIBUTE,
-    TRAFFIC_SPLIT_ATTRIBUTE,
     NodeDescription,
     NodeRole,
 )
@@ -162,13 +157,7 @@ class Agent:
             memory_bytes=8 << 30,
             engines=ENGINES,
             plane="relay",
-            attributes=(
-                (ENCRYPTION_ATTRIBUTE, "wireguard"),
-                (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
-                (TASK_STREAMS_ATTRIBUTE, "1"),
-                (TRAFFIC_SPLIT_ATTRIBUTE, "1"),
-                (MEMBERS_ATTRIBUTE, "1"),
-            ),
+            attributes=((ENCRYPTION_ATTRIBUTE, "wireguard"),),
         )
         self.changed = asyncio.Event()
         self._agents = agents
@@ -339,7 +328,6 @@ class Agent:
     async def _follow_endpoints(self, stream: Stream, address: str) -> None:
         """Acknowledge every endpoint update, and respond to diagnostic queries."""
         follow = endpoints.FollowRequest(
-            can_hold=True,
             format=endpoints.ENDPOINT_FORMAT,
             cluster_id=CLUSTER,
             node_id=self.node_id,

@@ -30,9 +30,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.messages.session import TaskReport
-from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import (
-    SUBNETS_ATTRIBUTE,
     Availability,
     Node,
     NodeDescription,
@@ -322,7 +320,7 @@ class Stage:
         labels: Pairs = (),
         cpu_nano: int = 8 * SECOND_NS,
         memory_bytes: int = (8 << 30) + DEFAULT_SYSTEM_MEMORY_BYTES,
-        attributes: Pairs = ((SUBNETS_ATTRIBUTE, "8"), (PROJECT_ATTRIBUTE, "supported")),
+        attributes: Pairs = (),
     ) -> None:
         """Register a worker, or register it again after it was down."""
         description = NodeDescription(

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import pairs, replace
+from skep.domain.base import replace
 from skep.domain.options.docker import service_from_docker, service_to_docker
-from skep.domain.rows.nodes import MEMBERS_ATTRIBUTE, Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -151,18 +150,6 @@ def test_changing_output_does_not_postpone_the_deadline(shell: Shell) -> None:
         fail_check(cluster, new, f"{OUTPUT} {number}")
         cluster.advance(100)
     assert new.id not in {task.id for task in desired(cluster)}
-
-
-def test_tasks_with_a_readiness_check_stay_off_older_agents(shell: Shell) -> None:
-    shell.skep("node ls")
-    for node in shell.cluster.all(Node):
-        attributes = dict(node.description.attributes)
-        attributes.pop(MEMBERS_ATTRIBUTE, None)
-        shell.cluster.put(node, description=replace(node.description, attributes=pairs(attributes)))
-    deploy(shell, options="--detach")
-    task = shell.cluster.task("shop_db.1")
-    assert task.node_id is None
-    assert "require a newer version of Skep" in task.status.error
 
 
 def test_tasks_that_have_never_been_ready_are_killed_in_turn(shell: Shell) -> None:

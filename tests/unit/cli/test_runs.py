@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from skep.domain.base import replace
-from skep.domain.rows.nodes import RELEASE_ATTRIBUTE
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from tests.support.inprocess import Run
@@ -60,15 +58,6 @@ def test_run_is_hidden_from_services_and_removed_with_its_stack(shell: Shell) ->
     assert [row["name"] for row in shell.rows("service ls")] == ["shop_db"]
     assert shell.skep("stack rm shop") == 0, shell.err
     assert shell.rows("runs ls") == []
-
-
-def test_run_is_rejected_until_all_managers_are_upgraded(shell: Shell) -> None:
-    deploy(shell)
-    manager = shell.cluster.node("m1")
-    old = replace(manager.description, attributes=((RELEASE_ATTRIBUTE, "0.2.0"),))
-    shell.cluster.put(manager, description=old)
-    assert shell.skep("run -d shop_db psql") == 5
-    assert "manager m1" in shell.err
 
 
 def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell) -> None:

@@ -13,7 +13,6 @@ from skep.netproxy.adapters import workercalls
 def test_planes_report_missing_features(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     attributes = dict(workercalls.relay_notes())
-    assert attributes.pop("network.subnets") == "8"
     assert all("root" in value for value in attributes.values())
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     attributes = dict(workercalls.relay_notes())
@@ -28,9 +27,7 @@ def test_planes_report_missing_features(monkeypatch: pytest.MonkeyPatch) -> None
 def test_kernel_plane_reports_its_backend() -> None:
     encryption = (("network.encryption", "wireguard by the kernel"), ("network.wireguard-key", "k"))
     attributes = workercalls.kernel_notes(["virtual addresses by bpf", "ports by nft"], encryption)
-    subnets = ("network.subnets", "8")
     assert attributes == (
         *encryption,
         ("network.plane", "virtual addresses by bpf, ports by nft"),
-        subnets,
     )

@@ -17,7 +17,6 @@ from skep.domain.releases import (
     step_jobs,
     with_preserved_fields,
     with_releases_of,
-    with_restart_default_of,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -326,11 +325,9 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
             service_spec = with_preserved_fields(service_spec, service.spec, spec.replicas_kept)
         field = f"spec.services[{index}]"
         service_spec = with_drivers(tx, with_ids(tx, service_spec, field), field, spec.name)
-        # A rollback restores the spec unchanged, even if it predates these defaults.
+        # A rollback restores the spec unchanged.
         if not request.is_rollback:
             service_spec = with_default_fencing(service_spec, nodes)
-            if service is not None:
-                service_spec = with_restart_default_of(service_spec, service.spec)
         services.append(service_spec)
     spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
     return spec if old is None or request.is_rollback else with_releases_of(spec, old.spec)
@@ -401,9 +398,6 @@ def _write_stack(
     if _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec):
         return old
     history = revisions_of(tx, old)
-    if not history:
-        # Earlier releases did not store stack revisions.
-        add_revision(tx, old, has_author=False)
     old = docker_stacks.with_completion(tx, old)
     stack = replace(old, spec=request.spec, revision=old.revision + 1, watch=None)
     tx.update(stack)

@@ -1,8 +1,7 @@
 """Identifies requests that operate only on existing specs.
 
 These requests are exempt from the per-request time limit, because it must always be possible to
-scale, restart, roll back and remove a running service, even if its spec was stored by an admin or
-an earlier Skep version.
+scale, restart, roll back and remove a running service, even if its spec was stored by an admin.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ def evaluate(
     if silent:
         findings.warnings.append(
             f"skipped the connectivity checks with {format_names(silent)}, where netproxy is not "
-            "responding or runs an earlier release; run 'skep network doctor' on a manager later"
+            "responding; run 'skep network doctor' on a manager later"
         )
     return findings
 

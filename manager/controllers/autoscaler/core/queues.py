@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
-from skep.domain.rows.nodes import Availability, Node, supports_task_streams
+from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
 from skep.domain.spec.service import Resources
 from skep.domain.storage import storage_of
@@ -60,12 +60,9 @@ def list_sources(view: View, service: Service, watcher: Service | None) -> list[
         for task in sorted(tasks, key=lambda task: (task.created_at_ns, task.id))
         if (revision := revisions[task.revision]) is not None
         and revision.spec.queue_source == service.spec.queue_source
-        and (node := view.get(Node, task.node_id or "")) is not None
-        and supports_task_streams(node)
     ]
     if not sources:
-        outdated = "the ready tasks have other queue settings, or their nodes need an upgrade"
-        raise Retryable(outdated if tasks else NO_READY_TASK)
+        raise Retryable("the ready tasks have other queue settings" if tasks else NO_READY_TASK)
     return sources
 
 

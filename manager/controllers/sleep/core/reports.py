@@ -24,8 +24,6 @@ class Reports:
     """The latest version that all reporting netproxies have applied."""
     silent_node: str = ""
     """A node that is not down, but whose netproxy does not report."""
-    outdated_node: str = ""
-    """A node whose release cannot hold connections."""
 
 
 def combine(view: View, netproxies: Iterable[NetproxyProgress]) -> Reports:
@@ -44,5 +42,4 @@ def combine(view: View, netproxies: Iterable[NetproxyProgress]) -> Reports:
         activity,
         min((item.version for item in connected), default=math.inf),
         min(silent, default=""),
-        min((nodes[item.node_id].name for item in connected if not item.can_hold), default=""),
     )

@@ -148,8 +148,6 @@ def _find_wake_reason(view: View, service: Service, reports: Reports) -> str:
 
 
 def _find_incapable_node(service: Service, reports: Reports) -> str:
-    if node := reports.outdated_node:
-        return f"node {node} runs an older release of Skep, which cannot hold connections"
     failed = [node for node, entry in reports.activity.get(service.id, ()) if entry.cannot_hold]
     return f"node {min(failed)} has failed to prepare for holding connections" if failed else ""
 

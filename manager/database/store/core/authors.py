@@ -1,7 +1,7 @@
 """Records which user caused a change, so that the leader can continue it on that user's behalf.
 
-An author is a role and a name, as in the audit log: "deployer anna". Rows written by Skep 0.2.0
-have no author. The store rejects a spec from a reconciler that has not called `act_for`.
+An author is a role and a name, as in the audit log: "deployer anna". The store rejects a spec
+from a reconciler that has not called `act_for`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def is_limited(caller: Caller | None) -> bool:
 def act_for(tx: Transaction, author: str) -> Caller:
     """Make `author` the caller of a reconciler's transaction.
 
-    A missing author is treated as a deployer.
+    If the row that names the author no longer exists, pass "", which has the fewest permissions.
     """
     role, _, name = (author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}").partition(" ")
     identity = Identity(cluster_id=ClusterId(""), role=Role(role), name=name)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.members import is_numbered
-from skep.domain.rows.nodes import Node, supports_task_streams
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, RestartCondition, ServiceMode
@@ -71,14 +70,8 @@ def _find_in_status(view: View, snapshot: Snapshot) -> str:
         return "it is being stopped or started"
     tasks = [task for task in snapshot.tasks if task.is_wanted]
     is_retaining = is_single_replica(service.spec) and may_retain_anonymous_volumes(service.spec)
-    if is_retaining and any(_may_have_volumes(view, task) for task in tasks):
-        return "its image may have volumes that are not recorded yet; upgrade its node"
+    if is_retaining and any(task.status.volumes for task in tasks):
+        return "its image has volumes that are not recorded yet"
     is_ready = all(is_up_to_date(snapshot, task) for task in tasks)
     is_complete = len(tasks) == len({task.slot for task in tasks}) == service.spec.replicas
     return "" if is_ready and is_complete else "not all of its replicas are ready"
-
-
-def _may_have_volumes(view: View, task: Task) -> bool:
-    """A 0.2.0 agent does not report a container's anonymous volumes, and deletes them with it."""
-    node = view.get(Node, task.node_id or "")
-    return bool(task.status.volumes) or (node is not None and not supports_task_streams(node))

@@ -29,7 +29,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
     first_failed_filter,
     loads_by_node,
 )
-from skep.manager.orchestration.scheduler.core.place import count_loads, has_task_dns
+from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.spread import DEPTH_LIMIT, node_penalty
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
@@ -182,7 +182,6 @@ class Planner:
         return (
             (task.service_id, node_id) not in self._exclusions
             and (requirements.nodes is None or node_id in requirements.nodes)
-            and (not requirements.needs_task_dns or has_task_dns(load))
             and not node_penalty(load, task.service_id, task.revision)
             and first_failed_filter(load, requirements) is None
         )

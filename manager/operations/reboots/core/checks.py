@@ -36,8 +36,6 @@ def why_unsupported(node: Node) -> str:
         return "it belongs to a local cluster, and shares this machine with the other nodes"
     if not node.runs_tasks:
         return "it has no agent; reboot it manually"
-    if support is None:
-        return "its agent is too old; upgrade it first (skep upgrade)"
     if support != REBOOT_SUPPORTED or not lookup(node.description.attributes, BOOT_ATTRIBUTE):
         return "it was not set up by 'skep init' or 'skep join' under systemd; reboot it manually"
     return ""

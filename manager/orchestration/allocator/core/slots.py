@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from skep.domain.base import NetworkId, ServiceId, lookup, replace
+from skep.domain.base import NetworkId, ServiceId, replace
 from skep.domain.members import is_numbered
-from skep.domain.rows.nodes import MEMBERS_ATTRIBUTE, Node
 from skep.domain.rows.objects import AddressLease, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.manager.database.store.core.tables import View
@@ -76,7 +75,7 @@ class SlotLeases:
             del self._index.unchecked_slots[key]
 
     def _adopt_tasks(self, service_id: ServiceId) -> Iterator[Task]:
-        """Lease their current addresses to tasks that predate an upgrade or the slot numbering."""
+        """Lease their current addresses to tasks that predate the slot numbering."""
         if not keeps_addresses(self._view.get(Service, service_id)):
             return
         for task in tuple(self._view.tasks_of_service(service_id)):
@@ -100,7 +99,7 @@ class SlotLeases:
                 continue
             if not is_stable:
                 return replace(task, address_lease=AddressLease.TASK)
-            can_change = self._can_change_addresses(task)
+            can_change = task.node_id is None or not _has_started(task)
             if not holders or holders[-1].is_terminal:
                 return _with_slot_addresses(task, self._available(holders) if can_change else {})
             if _may_start(task) and not (can_change and _starts_after(task, holders[-1])):
@@ -118,7 +117,7 @@ class SlotLeases:
         for holder in holders:
             has_stopped = self._has_stopped(holder)
             for network_id, address in addresses_of(holder).items():
-                # A leader from an earlier release may have ignored the reservation.
+                # Another task may have taken an address that was not reserved.
                 owner = self._index.owners_on(network_id).get(address)
                 if has_stopped and owner == (RESERVED if reserves_addresses(holder) else None):
                     addresses[network_id] = address
@@ -135,14 +134,6 @@ class SlotLeases:
             return task.is_terminal
         spec = spec_of(self._view, task.service_id, task.revision)
         return spec is not None and spec.task.is_exclusive
-
-    def _can_change_addresses(self, task: Task) -> bool:
-        """Return whether a task's worker waits for its final addresses. Older agents do not."""
-        if task.node_id is None:
-            return True
-        node = self._view.get(Node, task.node_id)
-        attributes = () if node is None else node.description.attributes
-        return lookup(attributes, MEMBERS_ATTRIBUTE) is not None and not _has_started(task)
 
 
 def _holders(tasks: Sequence[Task]) -> list[Task]:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import lookup, replace
 from skep.domain.host_networks import EGRESS_ATTRIBUTE, ROUTES_ATTRIBUTE, parse_routes
-from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, SUBNETS_LIMIT, Node, NodeRole, NodeState
+from skep.domain.rows.nodes import SUBNETS_LIMIT, Node
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster, Network
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.allocator.core.numbers import SubnetPool, span_of
@@ -88,11 +88,6 @@ def expand_network(
             f"update {network.name} --subnet-add CIDR'"
         )
         return reason, cursor
-    if outdated := outdated_nodes(view):
-        return (
-            f"it cannot be expanded until all nodes run this version of Skep: upgrade {outdated}",
-            cursor,
-        )
     cluster = next(iter(view.all(Cluster)))
     if len(network.subnets) < SUBNETS_LIMIT:
         subnets = build_subnet_pool(view, cluster, cursor)
@@ -119,19 +114,3 @@ def _limit_reached_message(network: Network) -> str:
         f"cluster's addresses; an admin can add more: skep network update {network.name} "
         "--subnet-add CIDR"
     )
-
-
-def outdated_nodes(view: View) -> str:
-    """Return the names of nodes that support only one subnet per network, for display.
-
-    Workers that are down are ignored because they may never return. Managers always count, because
-    one running an earlier release would drop the additional subnets.
-    """
-    names = [
-        node.name
-        for node in view.all(Node)
-        if node.description.has_netproxy
-        and (node.state is not NodeState.DOWN or node.role is NodeRole.MANAGER)
-        and lookup(node.description.attributes, SUBNETS_ATTRIBUTE) is None
-    ]
-    return ", ".join(sorted(names)[:3]) + (" and others" if len(names) > 3 else "")

@@ -69,7 +69,7 @@ class UserAllocator:
 
 def _next_uid(view: View) -> int:
     last = view.get(TaskUser, LAST_TASK_USER)
-    # An earlier release allocated IDs without writing this row.
+    # After wrapping around, skip the IDs that are still in use.
     candidates = () if last is None else range(last.uid + 1, TASK_UIDS.stop)
     taken = {user.uid for user in view.all(TaskUser)}
     return next(uid for uid in itertools.chain(candidates, TASK_UIDS) if uid not in taken)

@@ -71,7 +71,7 @@ class SlotUpdate:
 def effective_order(snapshot: Snapshot, policy: UpdatePolicy) -> UpdateOrder:
     """Return the policy's update order, or stop-first if tasks cannot overlap or share a node.
 
-    Policies written by earlier Skep versions have no order, which means stop-first.
+    A policy without an order means stop-first.
     """
     if snapshot.has_single_writers or snapshot.excludes_successor(snapshot.service.task_revision):
         return STOP_FIRST

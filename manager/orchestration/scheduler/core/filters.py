@@ -21,21 +21,19 @@ from typing import TypeVar
 
 import msgspec
 
-from skep.domain.base import NodeId, ServiceId, Struct, lookup
+from skep.domain.base import NodeId, ServiceId, Struct
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_expand_to
-from skep.domain.project import can_provide, needs_agent_support
+from skep.domain.project import can_provide, needs_seeding
 from skep.domain.rows.nodes import (
-    MEMBERS_ATTRIBUTE,
     Availability,
     Node,
     can_encrypt,
     has_engine,
-    supports_task_streams,
 )
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import Protocol, Resources, RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
 from skep.domain.system_memory import system_memory_bytes
@@ -95,10 +93,6 @@ class TaskRequirements(Struct, frozen=True):
     """The nodes that have the task's host paths and devices. None means any node."""
     rarest_path: str = ""
     """The path that restricts `path_nodes` the most."""
-    needs_task_dns: bool = False
-    """Whether to avoid nodes that run 0.2.0. They remain a last resort, because a service that ran
-    on them before the upgrade must still be able to restart.
-    """
     member_volumes: tuple[str, ...] = ()
     """For members that run one per node, the names of their local storage, with templates."""
     member_count: int = 0
@@ -142,7 +136,6 @@ class SlotCount:
         return self.total - self.by_slot.get(slot, 0)
 
 
-_COMMAND_TESTS = ((), ("NONE",), ("CMD",), ("CMD-SHELL",))
 _NONE = SlotCount()
 K = TypeVar("K")
 
@@ -285,12 +278,6 @@ def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
     )
 
 
-def needs_new_checks(run: RunSpec) -> bool:
-    """Return whether a task has a check that agents up to release 0.2.0 cannot run."""
-    is_built_in = run.health is not None and run.health.test[:1] not in _COMMAND_TESTS
-    return is_built_in or run.ready_check is not None or run.leader is not None
-
-
 def _has_platform(node: Node, requirements: TaskRequirements) -> bool:
     platforms = requirements.spec.placement.platforms
     return not platforms or is_supported(platforms, node.description)
@@ -324,26 +311,8 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
             can_provide(node.description.attributes, mount)
             for mount in requirements.spec.run.mounts
         ),
-        lambda count: f"relative mounts require a newer Skep that runs as root on {_nodes(count)}",
-        lambda requirements: needs_agent_support(requirements.spec.run),
-    ),
-    _compatibility(
-        "checks",
-        lambda node, requirements: (
-            not needs_new_checks(requirements.spec.run)
-            or lookup(node.description.attributes, MEMBERS_ATTRIBUTE) is not None
-        ),
-        lambda count: (
-            "readiness checks, leader checks and built-in probes require a newer version of Skep "
-            f"on {_nodes(count)}"
-        ),
-        lambda requirements: needs_new_checks(requirements.spec.run),
-    ),
-    _compatibility(
-        "one-off",
-        lambda node, requirements: requirements.task.origin is None or supports_task_streams(node),
-        lambda count: f"one-off runs require a newer version of Skep on {_nodes(count)}",
-        lambda requirements: requirements.task.origin,
+        lambda count: f"seeding a relative mount requires Skep to run as root on {_nodes(count)}",
+        lambda requirements: any(map(needs_seeding, requirements.spec.run.mounts)),
     ),
     _compatibility(
         "subpaths",

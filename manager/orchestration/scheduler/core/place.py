@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, lookup, pairs, replace
-from skep.domain.rows.nodes import TASK_DNS_ATTRIBUTE
+from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, pairs, replace
 from skep.domain.rows.objects import Task, VolumeLocation
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition
@@ -145,7 +144,6 @@ def place(
             best = service_branches[variant].best(requirements)
         else:
             best = _best_pinned(requirements, requirements.nodes, loads)
-        best = _prefer_upgraded(requirements, best, loads)
         if best is not None:
             best.add(requirements)
             index.refresh(best, task.service_id)
@@ -163,22 +161,6 @@ def place(
         if key not in unplaceable:
             unplaceable[key] = unschedulable_problem(requirements, loads)
         yield Placement(task, None, unplaceable[key])
-
-
-def _prefer_upgraded(
-    requirements: TaskRequirements, best: NodeLoad | None, loads: dict[NodeId, NodeLoad]
-) -> NodeLoad | None:
-    """Return an upgraded node instead of `best` if the task needs one and one is suitable."""
-    if best is None or not requirements.needs_task_dns or has_task_dns(best):
-        return best
-    allowed = loads if requirements.nodes is None else requirements.nodes
-    upgraded = frozenset(id_ for id_ in allowed if has_task_dns(loads[id_]))
-    return _best_pinned(requirements, upgraded, loads) or best
-
-
-def has_task_dns(load: NodeLoad) -> bool:
-    """Return whether a node can run tasks that have `TaskRequirements.needs_task_dns`."""
-    return lookup(load.node.description.attributes, TASK_DNS_ATTRIBUTE) is not None
 
 
 def _best_pinned(

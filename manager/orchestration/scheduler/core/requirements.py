@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.ingress import survives_drain
 from skep.domain.members import is_numbered
-from skep.domain.own_names import needs_task_dns
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task, Volume
 from skep.domain.spec.service import PortMode, Protocol
@@ -127,7 +126,7 @@ class RequirementsReader:
             requirements = replace(requirements, member_volumes=names, member_count=spec.replicas)
         if service is not None and survives_drain(service.spec):
             requirements = replace(requirements, survives_drain=True)
-        return replace(requirements, needs_task_dns=True) if needs_task_dns(spec) else requirements
+        return requirements
 
 
 def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:

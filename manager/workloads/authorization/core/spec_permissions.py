@@ -131,8 +131,7 @@ def _find_former_targets(
 ) -> set[tuple[str, str]]:
     """Return the admin-only volume targets that are permitted as part of a rollback.
 
-    This applies if the spec restores a revision stored by an admin or by Skep 0.2.0. Nodes accept
-    such revisions.
+    This applies if the spec restores a revision stored by an admin. Nodes accept such revisions.
     """
     targets = set(_find_unsafe_targets(spec))
     if not targets or not isinstance(before, Service):

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from skep.domain.base import lookup
 from skep.domain.checks.canary import check_can_run_alongside
-from skep.domain.ingress import is_router
 from skep.domain.rows.canary import CanaryStatus
-from skep.domain.rows.nodes import TRAFFIC_SPLIT_ATTRIBUTE, Node, NodeState
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.routing import routing_of
 from skep.domain.storage import may_retain_anonymous_volumes, named_targets
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -41,8 +37,6 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
     check_can_run_alongside(new.spec, stable, field, has_image_volume=has_image_volume)
     if old.canary is None or not old.canary.phase.keeps_stable:
         _check_stable_tasks(view, old, status, field)
-    if routing_of(new.spec).ports:
-        _check_router_nodes(view, field)
 
 
 def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
@@ -63,22 +57,6 @@ def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
             f"{old.name!r}, which this change would discard; first run 'skep service abort "
             f"{old.name}', or deploy the stack again"
         )
-
-
-def _check_router_nodes(view: View, field: str) -> None:
-    """Raise CallError if a router would ignore the share, and serve the test host from any task."""
-    routers = (service for service in view.all(Service) if is_router(service.spec))
-    tasks = (task for row in routers for task in view.tasks_of_service(row.id) if task.is_wanted)
-    for node in (view.get(Node, task.node_id or "") for task in tasks):
-        if node is None or node.state is NodeState.DOWN:
-            continue
-        if lookup(node.description.attributes, TRAFFIC_SPLIT_ATTRIBUTE) is None:
-            raise failed_precondition(
-                f"the ingress router on node {node.name!r} cannot divide requests between "
-                "revisions, because the node runs an earlier version of Skep; upgrade it, or use "
-                "the 'rolling' strategy",
-                f"{field}.canary.strategy",
-            )
 
 
 def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, field: str) -> None:

@@ -90,7 +90,7 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
     tx = Transaction(old.tables, old.wall_ns)
     ids = (f"restored-{old.version}-{number}" for number in itertools.count())
     for service in tx.all(Service):
-        # Backups from earlier releases do not list bind mounts.
+        # The backup may have been taken before the orchestrator recorded a task's volumes.
         record_storage(tx, service.id, ids.__next__)
         _lose_external_volumes(tx, service, ids)
     names = {node.id: node.name for node in tx.all(Node)}

@@ -27,7 +27,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.allocator.core.index import holds_addresses
 from skep.manager.orchestration.allocator.core.networks import find_ingress_network
 from skep.manager.orchestration.allocator.core.numbers import subnets_overlap
-from skep.manager.orchestration.allocator.core.subnets import IPV4, known_subnets, outdated_nodes
+from skep.manager.orchestration.allocator.core.subnets import IPV4, known_subnets
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.addresses import find_address_problem
 from skep.manager.workloads.resources.core.checks import (
@@ -67,10 +67,6 @@ def update_network(tx: Transaction, request: UpdateNetworkRequest) -> Network:
     if network.is_removing or network.is_ingress:
         reason = "is being removed" if network.is_removing else "is extended automatically"
         raise failed_precondition(f"network {network.name!r} {reason}")
-    if outdated := outdated_nodes(tx):
-        raise failed_precondition(
-            f"cannot add subnets until all nodes run this release of Skep: upgrade {outdated}"
-        )
     subnets = known_subnets(network)
     for index, subnet in enumerate(request.subnets_added):
         field = f"subnets_added[{index}]"

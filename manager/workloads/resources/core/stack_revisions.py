@@ -31,7 +31,6 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     is_automatic: bool = False,
     restored: StackRevision | None = None,
     request: DeployStackRequest | None = None,
-    has_author: bool = True,
 ) -> None:
     """Store a stack's current spec as a revision, and prune old revisions.
 
@@ -46,7 +45,6 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         is_automatic: Whether this is an automatic rollback.
         restored: For a rollback, the revision that it restores.
         request: The deploy, which provides the message and the Git commit.
-        has_author: False if the spec was deployed earlier, by an unknown user.
     """
     source = restored or request
     tx.create(
@@ -60,7 +58,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             is_checked=is_checked,
             is_automatic=is_automatic,
             confined_services=_find_confined(tx, stack),
-            author=author_of(tx) if has_author else "",
+            author=author_of(tx),
             message="" if request is None else _one_line(request.message),
             git_commit="" if source is None else source.git_commit,
             is_dirty=source is not None and source.is_dirty,

@@ -175,10 +175,7 @@ def _without_held(service: Service, tasks: tuple[Task, ...]) -> tuple[Task, ...]
 
 
 def _stopped_view(snapshot: Snapshot) -> ServiceView:
-    """Compute the status of a stopped service, which converges when its tasks have exited.
-
-    There is no separate phase, because clients of earlier releases could not decode it.
-    """
+    """Compute the status of a stopped service, which converges when its tasks have exited."""
     is_converged = not any(_is_reachable(snapshot, task) for task in snapshot.tasks)
     return ServiceView(
         service=snapshot.service,

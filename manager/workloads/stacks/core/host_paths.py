@@ -117,7 +117,7 @@ class HostPathChecker:
             # A rollback does not specify which paths to create.
             return PathDecision(is_uncertain=True)
         if use.is_template:
-            # Nodes have no record of the paths that were used before the upgrade.
+            # Nodes have no record of the paths that were used without `may_create`.
             is_tracked = not was_used or (earlier is not None and earlier.may_create)
             may_create = facts.is_creation_requested and can_be_directory(use.path) and is_tracked
             return PathDecision(may_create=may_create, is_uncertain=not may_create)
@@ -216,7 +216,7 @@ class HostPathChecker:
     def _nodes_that_used(self, name: str, use: PathUse) -> set[NodeId]:
         """Return the nodes on which a retained task has run with a path.
 
-        Nodes keep a record of this, but not for tasks from before the upgrade.
+        Unlike a node's own record, this is also available while the node is down.
         """
         service = self._tx.named(Service, name)
         tasks = () if service is None else self._tx.tasks_of_service(service.id)

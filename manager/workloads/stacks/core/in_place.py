@@ -52,7 +52,7 @@ def find_in_place(
             if is_client and statuses[node.id].state is PathState.UNKNOWN:
                 raise failed_precondition(
                     f"{display(local.path)} may hold data on node {node.name}, which did not "
-                    "report on it; make sure that the node is ready and upgraded, and try again"
+                    "report on it; make sure that the node is ready, and try again"
                 )
     return homes
 

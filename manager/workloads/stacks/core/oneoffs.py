@@ -13,7 +13,7 @@ from skep.domain.messages.oneoffs import (
     OneOffView,
     StartOneOffRequest,
 )
-from skep.domain.rows.nodes import Node, NodeRole, NodeState, supports_task_streams
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.stacks import Stack
@@ -61,8 +61,8 @@ def start_one_off(
 
     Raises:
         Rejected: The request is invalid.
-        CallError: The service does not exist or is being removed, its default command must not
-            run now, or a manager has not been upgraded.
+        CallError: The service does not exist or is being removed, or its default command must not
+            run now.
     """
     return create_run(tx, request, new_id, is_recorded=True)
 
@@ -79,7 +79,6 @@ def create_run(
     If `is_recorded` is set, the run joins the service's history and counts as a possible migration.
     """
     _check_request(request)
-    _check_managers(tx)
     parent = _find_parent(tx, request.ref)
     run_id = ServiceId(new_id())
     suffix = f"-run-{run_id[-_SUFFIX_DIGITS:]}"
@@ -161,17 +160,6 @@ def _check_request(request: StartOneOffRequest) -> None:
     texts = (*spec.command, *spec.entrypoint, *env, spec.user, spec.working_dir)
     if any("\0" in text for text in texts):
         raise invalid_field("spec", "must not contain a NUL byte")
-
-
-def _check_managers(view: View) -> None:
-    """Reject a run while a manager would store it as an ordinary job, and keep it that way."""
-    for node in view.all(Node):
-        has_agent = bool(node.description.attributes)
-        if node.role is NodeRole.MANAGER and has_agent and not supports_task_streams(node):
-            raise failed_precondition(
-                f"one-off runs require a newer version of Skep on manager {node.name}; finish the "
-                "upgrade, or use 'skep exec'"
-            )
 
 
 def _find_parent(view: View, ref: str) -> Service:

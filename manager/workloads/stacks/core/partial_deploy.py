@@ -60,7 +60,7 @@ def is_checked(view: View, stack: Stack | None, request: DeployStackRequest) -> 
 def _reject_split_paths(view: View, spec: StackSpec, selected: Set[str]) -> None:
     """Reject a new project path that may overlap a bind mount of a service that is not selected.
 
-    Skep 0.2.0 did not record project paths, so only that service's entry in the file can tell. A
+    Docker clients send no project paths, so only that service's entry in the file can tell. A
     new volume would take the place of the bind mount at the next deploy of the whole stack.
     """
     new = {mount.project.path for mount in find_undecided(view, spec) if mount.project}

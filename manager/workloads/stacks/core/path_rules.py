@@ -228,7 +228,7 @@ def _unreachable(facts: PathFacts, unknown: Nodes) -> PathDecision:
     elif can_probe(node):
         reason, remedy = "did not report its state in time", "try again"
     else:
-        reason, remedy = "runs an older version of Skep", "upgrade that node"
+        reason, remedy = "runs without a container engine", "enable one there"
     return PathDecision(
         problem=f"{facts.use.path} may be on node {node.name}, which {reason}; {remedy}, create "
         "the path on another node, or exclude the node with a placement constraint",

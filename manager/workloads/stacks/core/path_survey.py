@@ -36,7 +36,7 @@ NO_SURVEY = PathSurvey(is_allowed=False)
 
 
 def can_probe(node: Node) -> bool:
-    """Return whether a node's agent can be probed. Agents of Skep 0.2.0 cannot."""
+    """Return whether a node's agent can be probed. It must be configured with Docker."""
     return lookup(node.description.attributes, PROBE_ATTRIBUTE) is not None
 
 

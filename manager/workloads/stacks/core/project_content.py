@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import stat
 from functools import cached_property
 
 from skep.domain import bundles
-from skep.domain.checks.container import file_target
 from skep.domain.messages.control import MountOutcome
-from skep.domain.options.option import with_value
 from skep.domain.project import display
-from skep.domain.rows.objects import Config, Secret, Volume
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.rows.objects import Secret, Volume
+from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import FileReference, LocalPath, LocalPathState, Mount, MountKind
-from skep.domain.storage import normalize_path
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services.revisions import files_of
 from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
 from skep.manager.workloads.stacks.core.project_support import can_seed
 
@@ -148,26 +143,6 @@ class Contents:
     def _types(self) -> dict[str, bool]:
         mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
         return {mount.project.path: mount.project.is_file for mount in mounts if mount.project}
-
-    def keep_file(self, spec: ServiceSpec, mount: Mount, path: str) -> ServiceSpec | None:
-        """Return the spec with the config or secret that already provides a mount, or None.
-
-        Skep 0.2.0 uploaded read-only files as configs and secrets. They remain in use until the
-        file changes, so that an upgrade does not replace tasks.
-        """
-        old, local = self._layout.services.get(spec.name), self._locals[path]
-        if old is None or not (mount.is_read_only and local.is_file):
-            return None
-        for kind, use in files_of(old):
-            target = file_target(use, is_secret=kind is Secret)
-            row = self._view.get(kind, use.id) if target == normalize_path(mount.target) else None
-            if not isinstance(row, Config | Secret) or row.spec.is_template:
-                continue
-            entry = bundles.Entry(path=b"", mode=stat.S_IFREG | use.mode, data=row.spec.data)
-            if bundles.compute_digest([entry]) == local.digest:
-                field = "secrets" if kind is Secret else "configs"
-                return with_value(spec, f"task.run.{field}", (*getattr(spec.task.run, field), use))
-        return None
 
     def describe(self, path: str) -> MountOutcome:
         """Return the outcome for a path, after its content has been selected."""

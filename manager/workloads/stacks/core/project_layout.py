@@ -8,7 +8,6 @@ They are recorded in `Volume` rows, which outlive services and stacks.
 from __future__ import annotations
 
 import posixpath
-import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -29,8 +28,8 @@ class Root(NamedTuple):
     """VOLUME or BIND."""
     source: str
     is_file: bool = False
-    is_legacy: bool = False
-    """Whether it is a bind mount that was deployed without its project path, as by Skep 0.2.0."""
+    is_adopted: bool = False
+    """Whether it is a bind mount that was deployed by its absolute path, as Docker clients do."""
 
 
 class Layout:
@@ -59,9 +58,7 @@ class Layout:
             m.project.path for m in deployed if m.project and m.kind is not MountKind.TMPFS
         }
         self.roots = dict(self._list_recorded_roots(deployed))
-        self._add_legacy_roots(deployed)
-        if self._stack is not None and self._stack.expires_at_ns is not None:
-            self.roots = dict(self._list_preview_roots()) | self.roots
+        self._adopt_bind_mounts(deployed)
 
     def unresolved_path(self, mount: Mount) -> str:
         """Return the project path of a mount that the manager has to resolve, or ""."""
@@ -107,7 +104,7 @@ class Layout:
             if mount.project and mount.kind is MountKind.BIND:
                 yield mount.project.path, Root(mount.project.path, MountKind.BIND, mount.source)
 
-    def _add_legacy_roots(self, deployed: list[Mount]) -> None:
+    def _adopt_bind_mounts(self, deployed: list[Mount]) -> None:
         """Recognize the bind mounts that were deployed without their project path.
 
         The project directory may have been elsewhere, so host paths are compared by their suffix.
@@ -141,7 +138,7 @@ class Layout:
                 matches |= (sources - taken) & self._list_directories()
             if matches:
                 best = min(matches, key=lambda s: (s not in at_target, s != exact, len(s), s))
-                self.roots[path] = Root(path, MountKind.BIND, best, is_legacy=True)
+                self.roots[path] = Root(path, MountKind.BIND, best, is_adopted=True)
                 taken.add(best)
 
     def _find_replaced(self) -> dict[str, set[str]]:
@@ -154,27 +151,6 @@ class Layout:
                 if mount.kind is MountKind.BIND and not mount.project and paths.get(mount.target):
                     replaced.setdefault(paths[mount.target], set()).add(mount.source)
         return replaced
-
-    def _list_preview_roots(self) -> Iterator[tuple[str, Root]]:
-        """Yield the volumes that replaced a preview's bind mounts, as in Skep 0.2.0.
-
-        Their names depend on where the project directory was, so they are matched by target.
-        """
-        mounts = (mount for service in self._spec.services for mount in service.task.run.mounts)
-        named = {mount.source for mount in mounts}
-        pattern = re.compile(rf"{re.escape(self._spec.name)}_[A-Za-z0-9-]*-[0-9a-f]{{6}}")
-        files = {local.path for local in self._spec.local_paths if local.is_file}
-        for service in self._spec.services:
-            old = self.services.get(service.name)
-            volumes = {
-                mount.target: mount.source
-                for mount in (() if old is None else old.task.run.mounts)
-                if mount.kind is MountKind.VOLUME and not (mount.project or mount.driver)
-            }
-            for mount in service.task.run.mounts:
-                path, name = self.unresolved_path(mount), volumes.get(mount.target, "")
-                if path and path not in files and name not in named and pattern.fullmatch(name):
-                    yield path, Root(path, MountKind.VOLUME, name)
 
     def _list_directories(self) -> set[str]:
         """Return the project directories that the host paths of the roots imply."""

@@ -106,8 +106,6 @@ class _Resolver:
             path = self._layout.unresolved_path(mount)
             if not path:
                 mounts.append(mount)
-            elif kept := self._contents.keep_file(spec, mount, path):
-                spec = kept
             else:
                 mounts.append(resolved := self._resolve_mount(mount, path))
                 mounts += self._imply_mounts(resolved, path, targets)
@@ -124,7 +122,7 @@ class _Resolver:
     def _mount_root(self, mount: Mount, root: Root, path: str) -> Mount:
         if root.kind is MountKind.BIND:
             # Adding the path to an existing bind mount would replace its tasks.
-            project = None if root.is_legacy else ProjectMount(path=path)
+            project = None if root.is_adopted else ProjectMount(path=path)
             return replace(mount, source=locate(root, path), project=project)
         is_file = root.is_file if path == root.path else self._contents.is_file(path)
         project = ProjectMount(

@@ -27,9 +27,9 @@ def check_support(view: View, spec: StackSpec) -> None:
             if not any(can_provide(node.description.attributes, mount) for node in nodes):
                 field = f"spec.services[{number}].task.run.mounts"
                 raise failed_precondition(
-                    f"{field}: no node can provide {display(mount.project.path)}, because that "
-                    "requires an up-to-date agent, which must run as root to seed a volume; "
-                    "upgrade the nodes, or use a named volume or an absolute path",
+                    f"{field}: no node can provide {display(mount.project.path)}, because seeding "
+                    "a volume requires an agent that runs as root; use a named volume or an "
+                    "absolute path",
                     field,
                 )
 

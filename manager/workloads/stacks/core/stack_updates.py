@@ -125,8 +125,8 @@ def _find_restorable(
             return True
         if base is None or spec not in base.spec.services:
             return False
-        # A service keeps only its latest revisions, which may no longer include the stack's. Even
-        # Skep 0.2.0 authorized all specs of a deploy except jobs, and this deploy has completed.
+        # A service keeps only its latest revisions, which may no longer include the stack's. A
+        # revision that is not checked was recorded from services that Docker clients deployed.
         is_history_whole = len(tuple(view.revisions_of(service.id))) == service.revision
         return base.is_checked or not (spec.mode.is_job or is_history_whole)
 

@@ -237,7 +237,7 @@ def _explain(boundary: Boundary, denied: list[Access]) -> str:
         f"preview, or opt in by deploying the preview with {flags}"
     )
     if boundary.preview is None:
-        return f"{message} (this requires a newer client than Skep 0.2.0)"
+        return message
     message += f", or by deploying stack {boundary.preview.stack!r} with 'x-previews.allow'"
     if boundary.preview.is_stack_inferred:
         message += " and passing the stack's name on the command line when you deploy the preview"

@@ -30,7 +30,7 @@ _UNIQUE_TEMPLATES = ("{{.Service.Name}}", "{{.Stack.Name}}", "{{.Task.Name}}", "
 class Boundary:
     """The isolation boundary of the preview stack `name`, evaluated against `view`.
 
-    `preview` is None for a preview that was deployed by Skep 0.2.0.
+    `preview` is None for a stack that has a lifetime, but is not the preview of another stack.
     """
 
     def __init__(self, view: View, name: str, preview: PreviewSpec | None) -> None:

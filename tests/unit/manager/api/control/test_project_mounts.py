@@ -15,19 +15,15 @@ import pytest
 from skep import stackfile
 from skep.client.adapters.stackfiles import Sources, load, read
 from skep.domain import bundles
-from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
+from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.messages.control import DeployStackRequest, DeployStackResponse
-from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
+from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
-from skep.domain.options.option import with_value
 from skep.domain.partial_deploy import select_services
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED, part_name, volume_name
 from skep.domain.rows.objects import Config, Secret, Volume, VolumeLocation
-from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import (
-    ConfigSpec,
-    FileReference,
     Mount,
     MountKind,
     ProjectMount,
@@ -39,7 +35,7 @@ from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.workloads.authorization.core.previews.boundary import can_write
 from skep.manager.workloads.resources.core import content_history
-from skep.manager.workloads.resources.core.files import create_config, create_secret
+from skep.manager.workloads.resources.core.files import create_secret
 from skep.stackfile import ReadOptions, StackText, stack_values
 from skep.ui.uploads import scan_uploads
 from skep.worker.engine.docker.core.project import as_read_only
@@ -128,7 +124,7 @@ def test_volume_stays_when_its_parent_is_mounted_from_another_checkout(tmp_path:
     assert parent.source != logs.source
 
 
-def test_bind_mount_from_before_the_upgrade_is_unchanged(tmp_path: Path) -> None:
+def test_absolute_bind_mount_is_unchanged(tmp_path: Path) -> None:
     world, old = World(), parse(tmp_path / "a", "/home/anna/app/data:/data")
     deploy(world, old)
     response = deploy(world, parse(tmp_path / "b", "./data:/data"))
@@ -230,15 +226,7 @@ def test_copy_made_writable_elsewhere_is_the_seed_and_a_rollback_restores_it(
     assert (read_only.kind, read_only.source) == (MountKind.VOLUME, volume.source)
 
 
-def test_preview_from_before_the_upgrade_keeps_its_volume(tmp_path: Path) -> None:
-    world = World()
-    fields = {"preview": PreviewSpec(stack="app", name="pr"), "lifetime_ns": 3600 * SECOND_NS}
-    (old,) = mounts(deploy(world, parse(tmp_path, "/ci/1/data:/data", name="app-pr"), **fields))
-    (new,) = mounts(deploy(world, parse(tmp_path, "./data:/data", name="app-pr"), **fields))
-    assert (new.kind, new.source, new.subpath) == (MountKind.VOLUME, old.source, "")
-
-
-def test_steps_from_before_the_upgrade_do_not_run_again(tmp_path: Path) -> None:
+def test_steps_with_absolute_bind_mounts_do_not_run_again(tmp_path: Path) -> None:
     world, keys = World(), "pre_start: [{command: migrate}]"
     deploy(world, parse(tmp_path, f"{tmp_path}/data:/data", keys=keys))
     world.complete("app")
@@ -268,13 +256,11 @@ def test_old_revisions_keep_a_limited_amount_of_content(
 @pytest.mark.parametrize(
     ("support", "volume", "is_accepted"),
     [
-        (None, "./file:/x:ro", False),
-        (None, "./missing:/x", False),
         (UNPRIVILEGED, "./file:/x:ro", True),
         (UNPRIVILEGED, "./missing:/x", True),
         (UNPRIVILEGED, "./empty:/x", True),
         (UNPRIVILEGED, "./file:/x", False),
-        ("supported", "./file:/x", True),
+        (None, "./file:/x", True),
     ],
 )
 def test_mount_that_no_node_can_provide_is_rejected(
@@ -346,21 +332,6 @@ def test_included_and_extended_files_mount_from_their_own_directory(tmp_path: Pa
     }
 
 
-def test_single_file_config_from_before_the_upgrade_stays_until_it_changes(tmp_path: Path) -> None:
-    world, data = World(), ConfigSpec(name="app_app.ini", data=b"one")
-    create = CreateConfigRequest(request_id="r", spec=data, stack="app", is_versioned=True)
-    world.transact(lambda tx: world.call(create_config, tx, create))
-    old = parse(tmp_path)
-    uses = (FileReference(name=data.name, target="/app.ini"),)
-    deploy(world, replace(old, services=(with_value(old.services[0], "task.run.configs", uses),)))
-    (tmp_path / "app.ini").write_text("one")
-    assert deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro")).unchanged == ("app_web",)
-    (tmp_path / "app.ini").write_text("two")
-    response = deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))
-    assert response.stack.spec.services[0].task.run.configs == ()
-    assert [entry.data for entry in unpack(world, mounts(response)[0])] == [b"two"]
-
-
 def test_old_bind_mount_stays_if_its_host_path_is_also_mounted_directly(tmp_path: Path) -> None:
     world, direct = World(), "/srv/app/data:/backup:ro"
     deploy(world, parse(tmp_path, "/srv/app/data:/data", direct))
@@ -384,9 +355,7 @@ def test_web_ui_ships_uploads_and_keeps_what_is_not_uploaded_again() -> None:
 
 
 @pytest.mark.parametrize("path", ["data", "data/logs"])
-def test_partial_deploy_does_not_split_a_bind_mount_from_before_the_upgrade(
-    tmp_path: Path, path: str
-) -> None:
+def test_partial_deploy_does_not_split_an_absolute_bind_mount(tmp_path: Path, path: str) -> None:
     world, old = World(), parse(tmp_path / "a", "/home/anna/app/data:/data")
     deploy(world, old)
     world.complete("app")

@@ -37,7 +37,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
-from skep.domain.rows.nodes import TASK_STREAMS_ATTRIBUTE, Node
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
 from skep.domain.rows.reboots import Reboot, RebootNodesRequest, RebootTarget
 from skep.domain.rows.states import TaskState
@@ -209,7 +209,7 @@ def _create_rows(tx: Transaction) -> None:
         tx.create(node(name))
     # Only w1 can use shared volumes. The "data" volume is on both nodes.
     storage_node = node("w1")
-    attributes = pairs({"storage.shared": "ready", TASK_STREAMS_ATTRIBUTE: "1"})
+    attributes = pairs({"storage.shared": "ready"})
     tx.update(
         replace(storage_node, description=replace(storage_node.description, attributes=attributes))
     )

@@ -76,7 +76,6 @@ def test_only_the_current_confirmation_counts() -> None:
         report(tasks=()),
         report(tasks=(replace(IDLE, is_idle=False),)),
         dataclasses.replace(report(), silent_node="n2"),
-        dataclasses.replace(report(), outdated_node="n2"),
     ],
 )
 def test_activity_or_missing_data_cancels_an_attempt(reports: Reports) -> None:
@@ -111,14 +110,12 @@ def test_a_release_waits_for_its_service_to_wake() -> None:
     assert not advance(replace(CONFIRMING, update=UPDATE), report()).is_sleeping
 
 
-def test_older_and_silent_nodes_matter_unless_they_are_down() -> None:
+def test_silent_nodes_matter_unless_they_are_down() -> None:
     description = replace(build.node().description, plane="kernel")
-    nodes = [build.node(name, description=description) for name in ("down", "old", "silent")]
+    nodes = [build.node(name, description=description) for name in ("down", "up", "silent")]
     view = begin(replace(nodes[0], state=NodeState.DOWN), *nodes[1:])
-    reports = combine(view, [NetproxyProgress(node_id=NodeId("old"), version=3)])
-    assert reports == Reports({}, 3, "silent", "old")
-    assert advance(ASLEEP, reports).spec.replicas == 1
-    assert "older release" in (advance(AWAKE, reports, 60.0).sleep or SleepStatus()).blocker
+    reports = combine(view, [NetproxyProgress(node_id=NodeId("up"), version=3)])
+    assert reports == Reports({}, 3, "silent")
 
 
 def test_a_node_reports_only_on_visible_services_and_its_own_tasks() -> None:

@@ -168,7 +168,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "TaskActivity": {MATCHED: "task_id", SCALAR: "is_idle is_listening"},
     "FollowRequest": {
         MATCHED: "format cluster_id node_id applied_version instance_id address boot_id",
-        SCALAR: "has_labels can_hold",
+        SCALAR: "has_labels",
     },
     "PathReport": {NESTED: "failures", VALIDATED: "unlisted"},
     "PathCheck": {NESTED: "results", RELAYED: "problems"},

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NodeId, replace
-from skep.domain.rows.nodes import TASK_DNS_ATTRIBUTE, Availability, NodeDescription
+from skep.domain.rows.nodes import Availability, NodeDescription
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
@@ -319,21 +319,3 @@ def test_a_pinned_task_runs_on_its_node_or_reports_why_not() -> None:
         "n3": "no suitable node (1 node not available for new tasks)",
         "n9": "no suitable node",
     }
-
-
-@pytest.mark.parametrize(
-    ("availability", "expected"), [(Availability.ACTIVE, "n2"), (Availability.DRAIN, "n1")]
-)
-def test_task_that_needs_new_dns_uses_an_old_node_only_as_a_last_resort(
-    availability: Availability, expected: str
-) -> None:
-    description = replace(node("n2").description, attributes=((TASK_DNS_ATTRIBUTE, "supported"),))
-    upgraded = node("n2", description=description, availability=availability)
-    loads = loads_by_node({row.id: row for row in (node("n1"), upgraded)})
-    placed = place(
-        waiting("t1", "t2"),
-        loads,
-        lambda task: TaskRequirements(task, PLAIN, needs_task_dns=True),
-        VolumeLocations((), loads),
-    )
-    assert [item.node_id for item in placed] == [expected] * 2

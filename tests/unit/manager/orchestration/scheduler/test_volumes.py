@@ -10,7 +10,7 @@ import pytest
 from skep.domain.base import NodeId, ServiceId, VolumeId, pairs, replace
 from skep.domain.messages.control import RemoveNodeRequest
 from skep.domain.messages.files import RenewVolumeRequest
-from skep.domain.project import PROJECT_ATTRIBUTE
+from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import (
     LostVolume,
@@ -258,14 +258,15 @@ def test_other_slots_are_placed_freely_and_get_their_own_locations() -> None:
 
 def test_replicas_share_the_volume_of_a_relative_mount() -> None:
     mount = volume_mount(project=ProjectMount(path="data", root="data"))
-    attributes = ((PROJECT_ATTRIBUTE, "supported"),)
-    nodes = [replace(n, description=replace(n.description, attributes=attributes)) for n in NODES]
+    attributes = ((PROJECT_ATTRIBUTE, UNPRIVILEGED),)
     row = Volume(id=VolumeId("v"), name="data", project_path="data")
     tasks = (waiting("a", 1), waiting("b", 2), waiting("c", 3))
-    result = SchedulerPass(*nodes, web(mount), row, *tasks)
+    result = SchedulerPass(*NODES, web(mount), row, *tasks)
     assert set(result.placements.values()) in ({"n1"}, {"n2"}, {"n3"})
-    # An older agent would mount the volume without seeding it.
-    assert "require a newer Skep" in SchedulerPass(*NODES, web(mount), row, *tasks).placements["a"]
+    # An agent that does not run as root would mount the volume without seeding it.
+    nodes = [replace(n, description=replace(n.description, attributes=attributes)) for n in NODES]
+    seeded = volume_mount(project=ProjectMount(path="data", root="data"), subpath="a")
+    assert "to run as root" in SchedulerPass(*nodes, web(seeded), row, *tasks).placements["a"]
 
 
 def test_templated_volume_has_a_name_per_slot() -> None:

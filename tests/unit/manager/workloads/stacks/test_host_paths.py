@@ -50,8 +50,8 @@ CONTENT, EMPTY, VANISHED = PathState.CONTENT, PathState.EMPTY, PathState.VANISHE
 VOLUME = Mount(kind=MountKind.VOLUME, source="shop_files", target="/files")
 
 
-def docker_node(name: str, *, is_old: bool = False, **changes: Any) -> Node:
-    attributes = () if is_old else ((PROBE_ATTRIBUTE, "supported"),)
+def docker_node(name: str, *, can_probe: bool = True, **changes: Any) -> Node:
+    attributes = ((PROBE_ATTRIBUTE, "supported"),) if can_probe else ()
     description = replace(node(name).description, engines=(DOCKER,), attributes=attributes)
     return node(name, description=description, **changes)
 
@@ -210,7 +210,7 @@ def test_vanished_path_rejects_a_change_but_not_a_repeated_deploy(state: PathSta
     ("third", "reason"),
     [
         (docker_node("n3", state=NodeState.DOWN), "is down"),
-        (docker_node("n3", is_old=True), "runs an older version"),
+        (docker_node("n3", can_probe=False), "without a container engine"),
         (docker_node("n3"), "did not report"),
     ],
 )
@@ -278,7 +278,7 @@ def test_only_admins_probe_and_a_hung_node_is_skipped() -> None:
     async def body(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        for row in (docker_node("n1"), docker_node("hung"), docker_node("old", is_old=True)):
+        for row in (docker_node("n1"), docker_node("hung"), docker_node("bare", can_probe=False)):
             await store.update(cast(Any, lambda tx, row=row: tx.create(row)))
         leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, Sessions()))
         request = Cluster().request(mounting(bind("/srv/db")))

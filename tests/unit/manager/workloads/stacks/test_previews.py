@@ -13,7 +13,6 @@ from skep.domain.messages.control import (
     CreateServiceRequest,
     DeployStackRequest,
     DeployStackResponse,
-    RollbackServiceRequest,
 )
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.options.option import with_value
@@ -23,7 +22,7 @@ from skep.domain.spec.service import DOCKER, HttpRoute, NetworkSpec, NetworkUse,
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import ConfigSpec, Mount, MountKind, SecretSpec
 from skep.errors import CallError
-from skep.manager.api.control.core.services import create_service, rollback_service, update_service
+from skep.manager.api.control.core.services import create_service, update_service
 from skep.manager.api.control.core.stacks import deploy_stack, remove_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.previews import admission
@@ -384,29 +383,6 @@ def test_a_previews_secret_cannot_be_a_certificate() -> None:
     shop.deploy_preview(stack_file())
     with pytest.raises(CallError, match=r"label:skep\.ingress\.host"):
         shop.write(create_secret, request)
-
-
-def test_a_preview_from_the_previous_release_keeps_running() -> None:
-    shop, text = Shop(), stack_file("volumes: ['/srv/pg:/data'], networks: [proxy]")
-    old_request = replace(request_for(text), preview=None)
-    # Skep 0.2.0 did not check it.
-    shop.transact(lambda tx: deploy_stack(tx, old_request, shop.new_id))
-    shop.write(update_service, update_request(replace(shop.service(WEB).spec, replicas=2)))
-    shop.write(
-        update_service, update_request(with_value(shop.service(WEB).spec, "task.run.image", "b"))
-    )
-    rollback = RollbackServiceRequest(request_id="r", ref=WEB)
-    shop.write(rollback_service, rollback)
-    stack_rollback = replace(old_request, lifetime_ns=None, is_rollback=True)
-    shop.write(deploy_stack, stack_rollback)
-    assert shop.list_sources() == ["/srv/pg"]
-
-    with pytest.raises(CallError, match="requires a newer client"):
-        shop.write(deploy_stack, old_request)
-    shop.deploy_preview(text)
-    for handler, request in ((rollback_service, rollback), (deploy_stack, stack_rollback)):
-        with pytest.raises(CallError, match="bind:/srv/pg"):
-            shop.write(handler, request)
 
 
 # ---------------------------------------------------------------------------------------- names
