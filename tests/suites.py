@@ -197,7 +197,6 @@ SUITES: Mapping[str, Suite] = {
         paths=(
             "unit/netproxy/kernel/test_fastpath_programs.py",
             "unit/netproxy/kernel/test_ingress_promises.py",
-            "unit/netproxy/kernel/test_ingress_notrack.py",
         ),
         needs_root=True,
         architecture="x86_64",

@@ -13,7 +13,6 @@ what Kubernetes and Docker Swarm do.
 from __future__ import annotations
 
 import tempfile
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -29,7 +28,6 @@ from skep.errors import Rejected
 from skep.netproxy.kernel.host.adapters.vxlan_filter import FilterManager
 from skep.netproxy.kernel.ingress.adapters import mode as means
 from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress
-from skep.netproxy.kernel.ingress.core.notrack import SCAN_PERIOD_S
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace
@@ -53,11 +51,15 @@ VIP_AIMS = {
     BPF: dict.fromkeys((KEEP_ALIVE, NEW, BULK), Aims(0.98, 1.02)),
     NFT: {KEEP_ALIVE: Aims(0.87), NEW: Aims(), BULK: Aims(0.87)},
 }
+# New connections have no target, because nftables and conntrack handle them in both modes.
 INGRESS_AIMS = {
-    BPF: {KEEP_ALIVE: Aims(0.95, 1.1), NEW: Aims(0.9, 1.1), BULK: Aims(0.95, 1.1)},
+    BPF: {KEEP_ALIVE: Aims(0.95, 1.1), NEW: Aims(), BULK: Aims(0.95, 1.1)},
     NFT: dict.fromkeys(LOADS, Aims()),
 }
-PLAIN_NAT_AIMS = {BPF: dict.fromkeys(LOADS, Aims(1.0, 1.0)), NFT: INGRESS_AIMS[NFT]}
+PLAIN_NAT_AIMS = {
+    BPF: {KEEP_ALIVE: Aims(1.0, 1.0), NEW: Aims(), BULK: Aims(1.0, 1.0)},
+    NFT: INGRESS_AIMS[NFT],
+}
 LABELS = {BPF: f"BPF VIP, {SERVICES} services", NFT: f"nft VIP, {SERVICES} services"}
 INGRESS_LABELS = {
     BPF: f"published port, one hop away, {SERVICES} ports, BPF",
@@ -264,7 +266,6 @@ def _set_up_published_port(
         ingress = Ingress(
             *(node.config.node, path, HOST_INGRESS),
             use_fastpath=mode == BPF,
-            use_notrack=True,
             sandbox=sandbox,
         )
         link = IngressLink("eth0", pair.task, pair.way_out)
@@ -278,8 +279,6 @@ def _set_up_published_port(
         assert problems == (), problems
         stack.callback(ingress.clean)
         run_inside(path, partial(_filter_vxlan, node, pair.nodes))
-        if mode == BPF:
-            stack.enter_context(_polling(ingress))
     start_servers(started, pair.namespace, "0.0.0.0", "port")
     return pair.nodes[0].address
 
@@ -300,25 +299,6 @@ def _filter_vxlan(node: Node, nodes: Sequence[Node]) -> None:
     ]
     manager = FilterManager(Nft(), node.config.node, VXLAN_PORT, has_networks=False)
     manager.apply(vnis, others)
-
-
-@contextmanager
-def _polling(ingress: Ingress) -> Iterator[None]:
-    """Run netproxy's periodic ingress maintenance in a background thread."""
-    is_over = threading.Event()
-
-    def poll() -> None:
-        while not is_over.wait(SCAN_PERIOD_S):
-            ingress.scan()
-
-    ingress.scan()
-    thread = threading.Thread(target=poll)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        thread.join()
 
 
 def _set_up_routing(

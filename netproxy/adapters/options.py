@@ -55,7 +55,6 @@ class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_field
     clean: bool = False
     dry_run: bool = False
     force: bool = False
-    mesh: str = ""  # Ignored; accepted for compatibility with older config files.
 
     @property
     def loopback(self) -> tuple[int, int]:
@@ -137,7 +136,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add(
         "--ports",
-        choices=("auto", "bpf", "bpf-notrack", "nft"),
+        choices=("auto", "bpf", "nft"),
         help="implementation of published ports (kernel data plane only)",
     )
     add(

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
-from pathlib import Path
 
-from tests.durability.conftest import PREVIOUS_RELEASE
-from tests.support.local_cluster import ROOT, eventually
+from tests.support.local_cluster import eventually
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import INTERNET, Topology
@@ -40,12 +36,6 @@ def test_only_nodes_can_send_to_skep_networks(topology: Topology) -> None:
     w1.configure(f"ip address add {INTERNET}.51/24 dev eth0")
     client.configure("ip address add fd55::1/64 dev eth0 nodad")
     m1.skep("init")
-    # Only this mode reads the firewall, and Skep's VXLAN filter must not disable it.
-    m1.shell(
-        """sed -i '1s/{/{"ports": "bpf-notrack",/' /etc/skep/netproxy.json\n"""
-        "systemctl restart skep-netproxy"
-    )
-    eventually(lambda: "via bpf-notrack" in m1.read_log("skep-netproxy"), WITHIN_S)
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}})
     packet = encapsulate(m1, "skep-ing", INGRESS_VNI)
@@ -74,12 +64,6 @@ def test_only_nodes_can_send_to_skep_networks(topology: Topology) -> None:
 
     report = m1.skep("network", "doctor")
     assert "skep init --mesh" in report
-    assert "load balanced by nftables" not in report
-    m1.nft(
-        "table ip other { chain forward { type filter hook forward priority 0; "
-        "tcp flags syn limit rate over 10000/second drop; }; }"
-    )
-    eventually(lambda: "load balanced by nftables" in m1.run("network", "doctor").stdout, WITHIN_S)
 
     # A firewall is reloaded.
     m1.nft("flush ruleset")
@@ -120,44 +104,3 @@ def test_node_changes_its_address(topology: Topology) -> None:
     eventually(lambda: reaches_both(topology, m1), WITHIN_S)
     packet = encapsulate(m1, "skep-ing", INGRESS_VNI)
     eventually(lambda: not is_delivered(topology.client, m1, packet, source=old), WITHIN_S)
-
-
-def install_previous_release(directory: Path) -> str:
-    """Return an interpreter that runs the previous release."""
-    directory.mkdir()
-    command = ("git", "archive", PREVIOUS_RELEASE, "skep", "manager", "worker", "netproxy")
-    archive = subprocess.check_output(command, cwd=ROOT)
-    subprocess.run(("tar", "-x", "-C", directory), input=archive, check=True)
-    python = directory / "python"
-    python.write_text(f'#!/bin/sh\nPYTHONPATH={directory} exec {sys.executable} "$@"\n')
-    python.chmod(0o755)
-    return str(python)
-
-
-def test_upgrade_keeps_the_path_from_an_unreported_address(
-    topology: Topology, tmp_path: Path
-) -> None:
-    m1, w1, client = topology.add_server("m1"), topology.add_server("w1"), topology.client
-    dead = topology.add_server("w2")
-    m1.python = w1.python = dead.python = install_previous_release(tmp_path / "release")
-    w1.configure(f"ip address add {INTERNET}.51/24 dev eth0")
-    send_from(w1, f"{INTERNET}.51")
-    m1.skep("init")
-    w1.join(m1)
-    m1.deploy("app", {"services": {"web": peer_service()}})
-    packet = encapsulate(m1, "skep-ing", INGRESS_VNI)
-    assert is_delivered(client, m1, packet)
-    # This node can never be verified.
-    dead.join(m1)
-    dead.power_off()
-
-    m1.python = sys.executable
-    m1.shell("systemctl restart skep-netproxy skep-manager skep-agent")
-
-    def is_filtered() -> bool:
-        assert is_delivered(w1, m1, packet)
-        return not is_delivered(client, m1, packet)
-
-    eventually(is_filtered, WITHIN_S)
-    assert is_delivered(w1, m1, packet)
-    eventually(lambda: reaches_both(topology, m1), WITHIN_S)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 import time
-from pathlib import Path
 
 import pytest
 
@@ -13,7 +11,6 @@ from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.topology import Topology
 from tests.topologies.test_dns_page import NAME, SERVICE, TIMEOUT, WITHIN_S
-from tests.topologies.test_exposure import install_previous_release
 
 HOME = "/var/lib/root"
 # Logs each invocation, and waits while the file `pause` exists.
@@ -73,12 +70,10 @@ def test_hung_router_is_detected_by_the_builtin_probe(topology: Topology, node: 
     assert "timed out after 30 s" in str(node.rows("service", "ps", "ingress"))
 
 
-def test_upgrade_does_not_hold_a_serving_router(topology: Topology, tmp_path: Path) -> None:
+def test_restart_does_not_hold_a_serving_router(topology: Topology) -> None:
     node = topology.add_server("m1")
-    node.python = install_previous_release(tmp_path / "release")
     serve_site(topology, node)
     pid = node.shell(f"echo {ROUTER_PID}")
-    node.python = sys.executable
     for unit in ("netproxy", "agent", "manager"):
         node.shell(f"systemctl restart skep-{unit}")
         deadline = time.monotonic() + 6

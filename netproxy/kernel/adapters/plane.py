@@ -44,7 +44,6 @@ from skep.netproxy.kernel.core.subnets import check_no_overlap, has_new_subnets,
 from skep.netproxy.kernel.host.adapters.host import Host
 from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress, differences
-from skep.netproxy.kernel.ingress.core.notrack import SCAN_PERIOD_S
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
@@ -137,7 +136,6 @@ class KernelPlane:
             None,
             HOST_INGRESS,
             use_fastpath=use_fastpath,
-            use_notrack=ports_mode == mode.NOTRACK,
             sandbox=self._config.sandbox,
             mesh_port=self._config.wireguard_port if self._config.mesh_mtu else 0,
         )
@@ -160,8 +158,6 @@ class KernelPlane:
         )
         self.mode_descriptions = (modes.describe(vips), ports_description)
         self._background.append(self._env.spawn("host", host.watch()))
-        if ports_mode == mode.NOTRACK:
-            self._background.append(self._env.spawn("untracked", self._scan_periodically(ingress)))
         log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 
     @property
@@ -296,10 +292,9 @@ class KernelPlane:
         return self._parts.links.find_port_conflict()
 
     def facts(self) -> tuple[str, ...]:
-        plan, reason = self._plan, self._parts.ingress.tracking_reason
+        plan = self._plan
         return (
             *self.mode_descriptions,
-            *([f"all connections are load balanced by nftables: {reason}"] if reason else ()),
             f"{len(plan.networks)} networks with {sum(map(len, plan.peers.values()))} peers on "
             "this node",
             f"{len(plan.vips)} virtual IPs, {len(plan.ports)} published ports",
@@ -338,21 +333,6 @@ class KernelPlane:
         """Set up the plan's networks. They are filtered first, so that they are never exposed."""
         problems = await self.host.protect(self._plan, snapshot.nodes)
         return problems + await self._parts.connectivity.connect(self._plan)
-
-    async def _scan_periodically(self, ingress: Ingress) -> None:
-        """Scan untracked connections periodically.
-
-        Each scan renews the lease for BPF load balancing. If scans fail, the lease expires and
-        nftables load balances all connections.
-        """
-        logged = ""
-        while True:
-            await self._env.clock.sleep(self._env.until_tick(SCAN_PERIOD_S))
-            try:
-                await self._blocking(ingress.scan)
-            except OSError as error:
-                if logged != (logged := str(error)):
-                    log.warning("connections=untracked why=%r", logged)
 
     async def _route_new_subnets(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Add routes to attached tasks for any subnets that were added to their networks.

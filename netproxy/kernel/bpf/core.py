@@ -31,8 +31,6 @@ class MapType(enum.IntEnum):
 # overwritten while programs read them.
 NO_PREALLOC = 1
 MMAPABLE = 1 << 10
-# Flag for `Assembler.update`: fail if the key already exists (BPF_NOEXIST).
-IF_NEW = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +135,6 @@ class Assembler:
         else:
             self._code.append(_Instruction(opcode, destination, constant=source))
 
-    def swap_bytes(self, register: Register, size: int) -> None:
-        """Byte-swap the low `size` (2, 4 or 8) bytes of a register and zero the rest."""
-        self._code.append(_Instruction(_TO_BIG_ENDIAN, register, constant=8 * size))
-
     def load(self, destination: Register, base: Register, offset: int, size: int) -> None:
         """Load `size` (1, 2, 4 or 8) bytes from base + offset into `destination`, zero-extended."""
         self._code.append(_Instruction(_LDX | _SIZES[size], destination, base, offset))
@@ -195,12 +189,12 @@ class Assembler:
         self._point(Register.R2, key_at)
         self.call(Helper.MAP_LOOKUP)
 
-    def update(self, map_name: str, key_at: int, value_at: int, flags: int = 0) -> None:
+    def update(self, map_name: str, key_at: int, value_at: int) -> None:
         """Set a map entry from a key and value on the stack. Sets r0 to 0 or an error code."""
         self.load_map(Register.R1, map_name)
         self._point(Register.R2, key_at)
         self._point(Register.R3, value_at)
-        self.compute(Register.R4, "=", flags)
+        self.compute(Register.R4, "=", 0)  # BPF_ANY
         self.call(Helper.MAP_UPDATE)
 
     def remove(self, map_name: str, key_at: int) -> None:

@@ -40,7 +40,6 @@ class Machine(Host):
     def __init__(self, prefix: str, name: str, disk: Path) -> None:
         super().__init__(prefix, name)
         self.disk = disk
-        self.python = sys.executable
         self._unshare: subprocess.Popen[str] | None = None
         self._init_pid = 0
         self._node_ids: set[str] = set()
@@ -112,7 +111,7 @@ class Machine(Host):
 
     def run(self, *words: str, within_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
         """Run `skep words...`, and return the result regardless of the exit code."""
-        return self.execute(self.python, "-P", "-m", "skep.cli.main", *words, within_s=within_s)
+        return self.execute(sys.executable, "-P", "-m", "skep.cli.main", *words, within_s=within_s)
 
     def skep(self, *words: str, within_s: float = COMMAND_S) -> str:
         """Run `skep words...`, which must succeed, and return its output."""
@@ -165,7 +164,7 @@ class Machine(Host):
             "PATH": f"{_HERE}/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": "/var/lib/root",
             "NO_COLOR": "1",
-            "MACHINE_PYTHON": self.python,
+            "MACHINE_PYTHON": sys.executable,
         }
 
     def _remember_node_id(self) -> None:

@@ -12,7 +12,6 @@ from pathlib import Path
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, routes
-from skep.netproxy.kernel.ingress.adapters.notrack import NotrackManager
 from skep.netproxy.kernel.ingress.adapters.return_path import ReturnPathPrograms
 from skep.netproxy.kernel.ingress.core import reader, return_routes, table
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
@@ -82,8 +81,6 @@ class Ingress:
         namespace: Path of the node's network namespace, or None for that of this process.
         interface: The node's link to the ingress network.
         use_fastpath: Send established connections through `core.fastpath`.
-        use_notrack: Let the fast path load balance busy clients without conntrack, as long as
-            `scan` is called regularly.
         sandbox: Path of the node's sandbox namespace, where the fast path bypasses the bridge.
         mesh_port: The WireGuard port in a mesh, or else 0.
 
@@ -98,15 +95,11 @@ class Ingress:
         interface: str,
         *,
         use_fastpath: bool = False,
-        use_notrack: bool = False,
         sandbox: Path | None = None,
         mesh_port: int = 0,
     ) -> None:
         self._nft = Nft()
         self._use_fastpath = use_fastpath
-        self._use_notrack = use_fastpath and use_notrack
-        # The previous process may have been killed while it had untracked connections.
-        self._needs_handover = not self._use_notrack
         self._sandbox = sandbox
         self._node = node
         self._namespace = namespace
@@ -121,32 +114,10 @@ class Ingress:
         self._conflicts: tuple[str, ...] = ()
         self._tasks: NamespaceCache[_DesiredTask] = NamespaceCache()
         self._return_path = ReturnPathPrograms()
-        self._untracked = NotrackManager(self._nft, interface)
 
     def close(self) -> None:
         """Close file descriptors. The kernel keeps forwarding traffic. Idempotent."""
         self._return_path.close()
-        if self._use_fastpath:
-            # The next process may be from a release that cannot read these maps.
-            self._hand_over()
-
-    def _hand_over(self) -> None:
-        """Stop load balancing in BPF, and hand its connections over to conntrack."""
-        try:
-            run_inside(self._namespace, self._untracked.stop)
-        except OSError as error:
-            log.warning("connections=untracked why=%r", str(error))
-        else:
-            self._needs_handover = False
-
-    def scan(self) -> None:
-        """Scan untracked connections in the node's namespace; see `NotrackManager.scan`."""
-        run_inside(self._namespace, self._untracked.scan)
-
-    @property
-    def tracking_reason(self) -> str:
-        """The third-party firewall rule that prevents BPF load balancing, or "" if none."""
-        return self._untracked.tracking_reason
 
     def apply(self, desired: DesiredIngress) -> tuple[str, ...]:
         """Apply the desired state, and return any errors and rule conflicts.
@@ -283,8 +254,6 @@ class Ingress:
         self._current = change.after
         if is_new:
             self._sync_fastpath()
-        if self._use_notrack:
-            self._untracked.set_ports(desired.ports)
         targets = [
             (
                 key[0],
@@ -313,11 +282,8 @@ class Ingress:
         Must be called in the node's namespace, after connection tracking has been enabled.
         """
         if self._use_fastpath:
-            if self._needs_handover:
-                self._hand_over()
             fastpath.ensure(self._interface)
         else:
-            self._untracked.stop()
             fastpath.remove()
 
     def _open_return_path(self, tasks: Mapping[str, IngressLink]) -> None:

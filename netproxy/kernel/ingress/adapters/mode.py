@@ -7,15 +7,12 @@ import errno
 from skep.errors import Rejected
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, return_path
 
-NOTRACK = "bpf-notrack"
-"""Like "bpf", but also load balances busy clients without conntrack; see `core.notrack`."""
-
 
 def choose(requested: str) -> tuple[bool, str]:
     """Return whether to use BPF for published ports, and a description of the choice.
 
     Args:
-        requested: "auto", "bpf", "bpf-notrack" or "nft".
+        requested: "auto", "bpf" or "nft".
 
     Raises:
         Rejected: BPF was requested but is not supported.
@@ -23,7 +20,7 @@ def choose(requested: str) -> tuple[bool, str]:
     if requested == "nft":
         return False, "published ports via nft"
     if (reason := unsupported_reason()) is None:
-        return True, f"published ports via {NOTRACK if requested == NOTRACK else 'bpf'}"
+        return True, "published ports via bpf"
     if requested != "auto":
         raise Rejected(f"cannot use BPF for published ports: {reason}; use --ports nft instead")
     return False, f"published ports via nft (BPF unavailable: {reason})"

@@ -13,8 +13,6 @@ result:
 - Packets that open or close a connection take the slow path, which keeps its conntrack state
   accurate.
 
-For clients that open many connections, the same programs also select the task; see `notrack`.
-
 Only conntrack's sequence numbers fall behind, so `nf_conntrack_tcp_be_liberal` must be enabled.
 
 Client packets enter through `CLIENT_IN` and leave through `TASK_OUT`. Replies enter through
@@ -43,7 +41,7 @@ from skep.netproxy.kernel.bpf.core import (
     Register,
     fingerprint,
 )
-from skep.netproxy.kernel.ingress.core import notrack, notrack_programs, packets
+from skep.netproxy.kernel.ingress.core import packets
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -63,7 +61,6 @@ MAPS: Mapping[str, MapSpec] = {
     "skep_entered": MapSpec(MapType.PERCPU_ARRAY, 4, 32, 1),
     # published port, in network byte order -> `Traffic`
     "skep_passed": MapSpec(MapType.ARRAY, 4, packets.COUNTERS_BYTES, 65536, MMAPABLE),
-    **notrack.MAPS,
 }
 
 
@@ -72,7 +69,6 @@ class Traffic(NamedTuple):
 
     packets: int = 0
     bytes: int = 0
-    connections: int = 0
 
 
 class AttachPoint(enum.Enum):
@@ -119,16 +115,11 @@ def program_format() -> str:
 def read_traffic(memory: ReadableBuffer, published: int) -> Traffic:
     """Read the counters of a published port from the `skep_passed` map."""
     index = int.from_bytes(published.to_bytes(2, "big"), "little")
-    return Traffic(*struct.unpack_from("<3Q", memory, index * packets.COUNTERS_BYTES))
+    return Traffic(*struct.unpack_from("<2Q", memory, index * packets.COUNTERS_BYTES))
 
 
 def _emit_program(point: AttachPoint) -> Assembler:
     a = Assembler()
-    if point is AttachPoint.TASK_IN:
-        # Reference every map, so that the next process can find them all through this program. Each
-        # node has exactly one instance of it.
-        for map_name in notrack.MAPS:
-            a.load_map(R0, map_name)
     packets.begin(a)
     if point in (AttachPoint.CLIENT_IN, AttachPoint.TASK_IN):
         _enter(a, point)
@@ -143,11 +134,8 @@ def _enter(a: Assembler, point: AttachPoint) -> None:
     a.load(R1, R6, packets.PACKET_TYPE, 4)
     a.jump_if(R1, "!=", packets.PACKET_HOST, "next")
     packets.pull_headers(a)
-    packets.find_tcp(a, "fragment" if from_client else "next")
+    packets.find_tcp(a)
     packets.store_key(a, _KEY)
-    notrack_programs.follow(
-        a, notrack_programs.CLIENT if from_client else notrack_programs.TASK, "send"
-    )
     a.load(R1, R7, packets.TCP_FLAGS, 1)
     a.jump_if(R1, "&", _OPENS_OR_ENDS, "ends")
     a.lookup("skep_passing", _KEY)
@@ -159,7 +147,6 @@ def _enter(a: Assembler, point: AttachPoint) -> None:
     _measure(a, R1)
     a.load(R2, R8, _SIZE, 4)
     a.jump_if(R1, ">", R2, "slow path")
-    a.label("send")
     _count(a)
     _translate(a, packets.DESTINATION if from_client else packets.SOURCE)
     a.load(R1, R8, packets.OUTPUT_IFINDEX, 4)
@@ -168,18 +155,10 @@ def _enter(a: Assembler, point: AttachPoint) -> None:
     a.call(Helper.REDIRECT_PEER if from_client else Helper.REDIRECT)
     a.exit()
 
-    if from_client:
-        a.label("fragment")
-        notrack_programs.reject_fragment(a)
-
     a.label("ends")
     a.lookup("skep_passing", _KEY)
-    a.jump_if(R0, "==", 0, "ended")  # deleting a missing key is slower than a lookup
+    a.jump_if(R0, "==", 0, "next")  # deleting a missing key is slower than a lookup
     a.remove("skep_passing", _KEY)
-    a.label("ended")
-    if from_client:
-        a.load(R1, R7, packets.TCP_FLAGS, 1)
-        a.jump_if(R1, "&", packets.SYN, "slow path")
     a.jump("next")
 
     a.label("unknown")
@@ -245,9 +224,7 @@ def _leave(a: Assembler, point: AttachPoint) -> None:
     a.jump_if(R9, "==", 0, "next")  # locally generated
     packets.find_tcp(a)
     a.load(R1, R7, packets.TCP_FLAGS, 1)
-    a.jump_if(R1, "&", packets.FIN | packets.RST, "next")
-    if not to_task:
-        a.jump_if(R1, "&", packets.SYN, "opens")
+    a.jump_if(R1, "&", _OPENS_OR_ENDS, "next")
     a.store(FP, _NUMBER, 0, 4)
     a.lookup("skep_entered", _NUMBER)
     a.jump_if(R0, "==", 0, "next")
@@ -265,16 +242,8 @@ def _leave(a: Assembler, point: AttachPoint) -> None:
         a.load(R1, R8, at, 4)
         a.store(FP, _KEY + at, R1, 4)
     if to_task:
-        a.load(R1, R7, packets.TCP_FLAGS, 1)
-        a.jump_if(R1, "&", packets.SYN, "opens")
         _require_reverse_flow(a)
     _cache_flow(a, point)
-    a.jump("next")
-    a.label("opens")
-    if to_task:
-        notrack_programs.count_attempt(a, _KEY)
-    else:
-        notrack_programs.record_reply(a)
 
 
 def _require_reverse_flow(a: Assembler) -> None:

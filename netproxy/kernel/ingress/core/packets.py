@@ -11,22 +11,22 @@ from skep.netproxy.kernel.bpf.core import Assembler, Helper, Register
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 # Offsets in struct __sk_buff.
-LENGTH, PACKET_TYPE, MARK, _VLAN, PRIORITY, INGRESS_IFINDEX, INTERFACE = 0, 4, 8, 20, 32, 36, 40
+LENGTH, PACKET_TYPE, MARK, _VLAN, INGRESS_IFINDEX, INTERFACE = 0, 4, 8, 20, 36, 40
 TC_INDEX = 44  # free for programs to use; the kernel rarely does
 _DATA, _DATA_END, SEGMENT = 76, 80, 176
 PACKET_HOST = 0  # the type of packets addressed to this host
 # Offsets in a packet: Ethernet, IPv4 without options, TCP. On the ingress network, a sender's MAC
 # ends with its IP address.
-ADDRESS_IN_MAC, _VERSION, _IP_LENGTH, FRAGMENT, _PROTOCOL = 8, 14, 16, 20, 23
+ADDRESS_IN_MAC, _VERSION, FRAGMENT, _PROTOCOL = 8, 14, 20, 23
 IP_CHECKSUM, SOURCE, DESTINATION, PORTS, SEQUENCES = 24, 26, 30, 34, 38
-ACKNOWLEDGED, _TCP_WORDS, TCP_FLAGS, TCP_CHECKSUM, _HEADERS = 42, 46, 47, 50, 54
+TCP_FLAGS, TCP_CHECKSUM, _HEADERS = 47, 50, 54
 ETHERNET_BYTES = _VERSION
 FIN, SYN, RST, ACK = 1, 2, 4, 16
 # Offsets in an ICMP error: its type, its checksum and the quoted packet.
 _ICMP_TYPE, ICMP_CHECKSUM, _QUOTED_VERSION, _QUOTED_PROTOCOL = 34, 36, 42, 51
 QUOTED_SOURCE, QUOTED_DESTINATION, QUOTED_PORTS, _QUOTED = 54, 58, 62, 70
 _ICMP, _UNREACHABLE = 1, 3
-_IPV4, _TCP, _ANY_FRAGMENT, FRAGMENT_OFFSET = 0x45, 6, 0xFF3F, 0xFF1F
+_IPV4, _TCP, _ANY_FRAGMENT = 0x45, 6, 0xFF3F
 _NEXT_FILTER, _DROP = -1, 2
 IS_ADDRESS = 0x10  # the field is part of the checksum's pseudo-header
 
@@ -34,9 +34,9 @@ IS_ADDRESS = 0x10  # the field is part of the checksum's pseudo-header
 LEASE_NS = 333_000_000
 # Offsets in a forwarding entry, which covers one direction of a connection: the new address and
 # ports, the MACs, the output interface and the published port.
-TO_ADDRESS, TO_PORTS, MACS, OUTPUT_IFINDEX, PUBLISHED, FORWARDING_ENTRY_BYTES = 0, 4, 8, 20, 24, 28
+TO_ADDRESS, TO_PORTS, MACS, OUTPUT_IFINDEX, PUBLISHED = 0, 4, 8, 20, 24
 # Offsets in the counters of a published port, in the map `skep_passed`.
-PACKETS, BYTES, CONNECTIONS, COUNTERS_BYTES = 0, 8, 16, 24
+PACKETS, BYTES, COUNTERS_BYTES = 0, 8, 16
 
 
 def begin(a: Assembler) -> None:
@@ -87,10 +87,10 @@ def find(a: Assembler, size: int) -> None:
     a.jump_if(R1, ">", R2, "next")
 
 
-def find_tcp(a: Assembler, fragment: str = "next") -> None:
+def find_tcp(a: Assembler) -> None:
     """Set r7 to the packet if it is unfragmented TCP over IPv4 without IP options.
 
-    Fragments of such packets jump to the label `fragment`. All other packets go to the next filter.
+    All other packets go to the next filter.
     """
     find(a, _HEADERS)
     a.load(R1, R7, _VERSION, 1)
@@ -98,7 +98,7 @@ def find_tcp(a: Assembler, fragment: str = "next") -> None:
     a.load(R1, R7, _PROTOCOL, 1)
     a.jump_if(R1, "!=", _TCP, "next")
     a.load(R1, R7, FRAGMENT, 2)
-    a.jump_if(R1, "&", _ANY_FRAGMENT, fragment)
+    a.jump_if(R1, "&", _ANY_FRAGMENT, "next")
 
 
 def find_icmp_error(a: Assembler, otherwise: str) -> None:
@@ -125,28 +125,6 @@ def store_key(a: Assembler, key_at: int) -> None:
     for at, offset in enumerate((SOURCE, DESTINATION, PORTS)):
         a.load(R1, R7, offset, 4)
         a.store(FP, key_at + 4 * at, R1, 4)
-
-
-def load_number(a: Assembler, number: Register, offset: int) -> None:
-    """Load the packet's sequence or acknowledgment number into `number`."""
-    a.load(number, R7, offset, 4)
-    a.swap_bytes(number, 4)
-
-
-def load_end(a: Assembler, number: Register, spare: Register) -> None:
-    """Set the low half of `number` to the sequence number that follows the packet's data.
-
-    The frame length cannot be used for this, because small frames are padded.
-    """
-    load_number(a, number, SEQUENCES)
-    a.load(spare, R7, _IP_LENGTH, 2)
-    a.swap_bytes(spare, 2)
-    a.compute(number, "+=", spare)
-    a.compute(number, "-=", PORTS - ETHERNET_BYTES)
-    a.load(spare, R7, _TCP_WORDS, 1)
-    a.compute(spare, ">>=", 4)
-    a.compute(spare, "<<=", 2)
-    a.compute(number, "-=", spare)
 
 
 def find_counters(a: Assembler, port_at: int) -> None:

@@ -103,7 +103,6 @@ def add_fastpath_traffic(
     return tuple(
         replace(
             port,
-            connections=port.connections + extra.connections,
             packets=port.packets + extra.packets,
             bytes=port.bytes + extra.bytes,
         )

@@ -46,9 +46,6 @@ from skep.netproxy.kernel.nft.core.writer import (
 
 PortKey = tuple[int, int]
 """Protocol number and published port."""
-# The priority assigned to packets that the rules have accepted as a new connection to a task. BPF
-# reads it (see `notrack`), and the ingress link clears it. No traffic class uses this value.
-NEW_PRIORITY = 0x7FFF_7FFF
 # Other nodes test the ingress network by connecting to this port. The input chain refuses them
 # before the host's firewall can drop them.
 PROBE_PORT = 9
@@ -203,7 +200,6 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
   }}
   chain masquerading {{
     type nat hook postrouting priority 100
-    oifname "{interface}" meta priority set {NEW_PRIORITY >> 16:x}:{NEW_PRIORITY & 0xFFFF:x}
     ip saddr @gateways ct status dnat masquerade
     ip saddr @gateways ip daddr != @overlays ip daddr != @gateways masquerade
   }}
@@ -212,7 +208,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
 
 # The number of rules in the base chains of `body_of`. Fewer rules mean that another process has
 # modified the table.
-BASE_RULE_COUNT = 16
+BASE_RULE_COUNT = 15
 
 
 def chain_of(key: PortKey) -> str:

@@ -8,8 +8,6 @@ that have seen a reply are left to close on their own.
 
 Virtual IPs in BPF mode do not need this. There, a socket gets its backend when it connects, and the
 kernel keeps no state for the client's port.
-
-This module also creates conntrack entries for connections that BPF has load balanced.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 REPLY_GRACE_S = 0.1
 
 # linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h
-_NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
+_GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _FAMILY = struct.pack("=BBH", socket.AF_INET, 0, 0)
 _ORIGINAL, _REPLY, _STATUS, _STATE, _ID, _FILTER, _STATUS_MASK = 1, 2, 3, 4, 12, 25, 26  # CTA_*
 _ADDRESSES, _PORTS = 1, 2  # CTA_TUPLE_*
@@ -51,14 +49,7 @@ _PROTOCOL, _FROM_PORT, _TO_PORT = 1, 2, 3  # CTA_PROTO_*
 _TCP, _TCP_STATE, _SYN_SENT = 1, 1, b"\1"  # CTA_PROTOINFO_TCP*, TCP_CONNTRACK_SYN_SENT
 _IS_ANSWERED = 1 << 1  # IPS_SEEN_REPLY
 _BY_ADDRESS, _BY_PROTOCOL, _BY_PORT = 1 << 1, 1 << 3, 1 << 5  # CTA_FILTER_F_CTA_*
-_NESTED, _CREATE = 1 << 15, 0x600  # NLA_F_NESTED, NLM_F_CREATE | NLM_F_EXCL
-_TIMEOUT, _TRANSLATED, _TO_PORTS = 7, 13, 3  # CTA_TIMEOUT, CTA_NAT_DST, CTA_NAT_PROTO
-_LOWEST, _HIGHEST = 1, 2  # CTA_NAT_V4_*IP, CTA_PROTONAT_PORT_*
-_IS_OPEN = _IS_ANSWERED | 1 << 2 | 1 << 3  # IPS_ASSURED, IPS_CONFIRMED
-_FLAGS_OF_SIDES = (4, 5)  # CTA_PROTOINFO_TCP_FLAGS_*
-_IS_CLOSING, _IS_LIBERAL = 4, 8  # IP_CT_TCP_FLAG_CLOSE_INIT, IP_CT_TCP_FLAG_BE_LIBERAL
-# TCP_CONNTRACK_*, by the number of sides that have sent a FIN, and the names of their timeouts.
-_STATES = ((3, "established"), (5, "close_wait"), (6, "last_ack"))
+_NESTED = 1 << 15  # NLA_F_NESTED
 # linux/if_addr.h: struct ifaddrmsg, RTM_GETADDR and IFA_LOCAL
 _ADDRESS_FAMILY, _GET_ADDRESS, _LOCAL = struct.pack("=B7x", socket.AF_INET), 22, 2
 # A response starts with the flow's original tuple and its reply tuple. This struct reads the
@@ -146,60 +137,6 @@ def delete_flows(flows: Iterable[Flow]) -> None:
     drops = [message(_DELETE, 0, _FAMILY, flow.key) for flow in flows]
     with Netlink(NETLINK_NETFILTER) as netlink:
         netlink.execute(drops, ignore=(errno.ENOENT,))
-
-
-def adopt(client: ConnectionTuple, backend: tuple[str, int], closed_sides: int) -> bool:
-    """Create a conntrack entry with DNAT for an established TCP connection.
-
-    Any existing entry with the same tuple is replaced. `closed_sides` is the number of sides that
-    have sent a FIN. Returns False if the conntrack table is full. Raises OSError.
-    """
-    source, peer = (client.host, client.port), (client.peer_host, client.peer_port)
-    state, name = _STATES[closed_sides]
-    timeout_s = int(_COUNT.with_name(f"nf_conntrack_tcp_timeout_{name}").read_text())
-    # Without the closing flag, the next connection from the same source port would get the same
-    # backend.
-    flags = _IS_LIBERAL | (_IS_CLOSING if closed_sides else 0)
-    sides = b"".join(attribute(side, bytes([flags, flags])) for side in _FLAGS_OF_SIDES)
-    address, port = socket.inet_aton(backend[0]), _packed(backend[1])
-    parts = (
-        _nested(_ORIGINAL, _tuple(source, peer)),
-        _nested(_REPLY, _tuple(peer, source)),
-        _nested(_TRANSLATED, _range(address) + _nested(_TO_PORTS, _range(port))),
-        _nested(_STATE, _nested(_TCP, attribute(_TCP_STATE, bytes([state])) + sides)),
-        attribute(_STATUS, struct.pack("!I", _IS_OPEN)),
-        attribute(_TIMEOUT, struct.pack("!I", timeout_s)),
-    )
-    with Netlink(NETLINK_NETFILTER) as netlink:
-        netlink.execute([_drop(source, peer), _drop(backend, source)], ignore=(errno.ENOENT,))
-        (error,) = netlink.try_execute([message(_NEW, _CREATE, _FAMILY, b"".join(parts))])
-    if error is not None and error.errno not in (errno.ENOMEM, errno.EEXIST):
-        raise error
-    return error is None
-
-
-def disown(client: ConnectionTuple) -> None:
-    """Delete the entry that `adopt` created. Raises OSError."""
-    drop = _drop((client.host, client.port), (client.peer_host, client.peer_port))
-    with Netlink(NETLINK_NETFILTER) as netlink:
-        netlink.execute([drop], ignore=(errno.ENOENT,))
-
-
-def _drop(source: tuple[str, int], destination: tuple[str, int]) -> Message:
-    """Build a delete request. The tuple of either direction identifies the connection."""
-    return message(_DELETE, 0, _FAMILY, _nested(_ORIGINAL, _tuple(source, destination)))
-
-
-def _tuple(source: tuple[str, int], destination: tuple[str, int]) -> bytes:
-    addresses = attribute(_FROM_ADDRESS, socket.inet_aton(source[0]))
-    addresses += attribute(_TO_ADDRESS, socket.inet_aton(destination[0]))
-    ports = attribute(_FROM_PORT, _packed(source[1])) + attribute(_TO_PORT, _packed(destination[1]))
-    protocol = attribute(_PROTOCOL, bytes([TCP]))
-    return _nested(_ADDRESSES, addresses) + _nested(_PORTS, protocol + ports)
-
-
-def _range(value: bytes) -> bytes:
-    return attribute(_LOWEST, value) + attribute(_HIGHEST, value)
 
 
 def _ends(part: bytes) -> ConnectionTuple:

@@ -33,9 +33,7 @@ class Cluster:
         for ingress in self.ingresses.values():
             ingress.close()
         self.ingresses = {
-            n: Ingress(
-                n, self.lab.node(n), INTERFACE, use_fastpath=self.has_shortcut, use_notrack=True
-            )
+            n: Ingress(n, self.lab.node(n), INTERFACE, use_fastpath=self.has_shortcut)
             for n in NODES
         }
         return self.ingresses

@@ -9,18 +9,13 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
-from unittest import mock
 
 import pytest
 
 from skep.netproxy.kernel.bpf.adapters import bpf, classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Direction
 from skep.netproxy.kernel.ingress.adapters import mode
-from skep.netproxy.kernel.ingress.adapters import notrack as handover
-from skep.netproxy.kernel.ingress.core import notrack, packets
 from skep.netproxy.kernel.ingress.core.fastpath import MAPS, AttachPoint, build, name, read_traffic
-from skep.netproxy.kernel.ingress.core.table import IngressPort
-from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.linux.netlink import Netlink
 from tests.support.netns import lab, needs_namespaces, run_in
 from tests.unit.netproxy.kernel.ingress_lab import eventually
@@ -31,10 +26,11 @@ pytestmark = pytest.mark.skipif(
     SKIP_REASON is not None, reason=f"the fast path is not supported: {SKIP_REASON}"
 )
 
-NEXT_FILTER, DROP, REDIRECT = -1, 2, 7
+NEXT_FILTER, REDIRECT = -1, 7
 CLIENT, NODE, TASK = ("192.0.2.7", 50_000), ("198.51.100.1", 8000), ("10.255.0.21", 80)
 MACS = bytes.fromhex("02420aff0015 02420aff0001")
 FIN, SYN, RST, ACK = 1, 2, 4, 0x10
+LOOPBACK = 1
 
 
 class Programs:
@@ -154,203 +150,3 @@ def test_responses_are_translated_back(programs: Programs) -> None:
     programs.maps["skep_passing"].update([(key, value)])
     result, after = run_on(programs.loaded[AttachPoint.TASK_IN], tcp(TASK, CLIENT))
     assert (result, after) == (REDIRECT, tcp(NODE, CLIENT, macs=MACS))
-
-
-# ------------------------------------------------------------------- untracked connections
-
-OTHER_TASK = ("10.255.0.22", 80)
-# Initial sequence numbers of the client and the task. The client's soon wraps around.
-CLIENT_ISN, TASK_ISN = 2**32 - 3, 5000
-LOOPBACK, FAR_NS = 1, 2**62
-
-
-def make_busy(programs: Programs, **changes: int) -> None:
-    """Mark CLIENT as having just opened many connections on the interface that test runs use."""
-    fields = {
-        "until": FAR_NS,
-        "count": notrack.BUSY_THRESHOLD,
-        "link": LOOPBACK,
-        "answered": 1,
-    } | changes
-    value = struct.pack("<QII", fields["until"], fields["count"], fields["link"]) + bytes(range(12))
-    value += struct.pack("<I4sI", LOOPBACK, socket.inet_aton("10.255.0.1"), fields["answered"])
-    programs.maps["skep_clients"].update([(KEY[:8] + notrack.port_key(NODE[1]), value)])
-    port = IngressPort("tcp", NODE[1], TASK[1], (TASK[0], OTHER_TASK[0]))
-    programs.maps["skep_ports"].update([(notrack.port_key(NODE[1]), notrack.port_value(port))])
-    programs.maps["skep_permit"].update([notrack.permit_entry(fields.get("permit", FAR_NS))])
-
-
-def from_client(
-    programs: Programs, flags: int, client_seq: int, task_seq: int, text: bytes = b""
-) -> int:
-    """Send a client packet with relative sequence numbers and return the program's result."""
-    numbers = ((CLIENT_ISN + client_seq) % 2**32, TASK_ISN + task_seq)
-    return run_client_ingress(programs, tcp(CLIENT, NODE, flags=flags, numbers=numbers, text=text))[
-        0
-    ]
-
-
-def from_task(programs: Programs, flags: int, task_seq: int, client_seq: int) -> int:
-    packet = tcp(
-        TASK,
-        CLIENT,
-        flags=flags,
-        numbers=(TASK_ISN + task_seq, (CLIENT_ISN + client_seq) % 2**32),
-        text=b"",
-    )
-    return run_on(programs.loaded[AttachPoint.TASK_IN], packet)[0]
-
-
-def connections(programs: Programs) -> list[notrack.Connection]:
-    return [notrack.read_connection(*item) for item in programs.maps["skep_untracked"].items()]
-
-
-def complete_handshake(programs: Programs) -> None:
-    make_busy(programs)
-    assert from_client(programs, SYN, 0, 0) == REDIRECT
-    assert from_task(programs, SYN | ACK, 0, 1) == REDIRECT
-    assert from_client(programs, ACK, 1, 1) == REDIRECT
-
-
-def test_handover_waits_for_pending_handshake(programs: Programs) -> None:
-    make_busy(programs)
-    from_client(programs, SYN, 0, 0)
-
-    def finish(_: float) -> None:
-        from_task(programs, SYN | ACK, 0, 1)
-        from_client(programs, ACK, 1, 1)
-
-    with (
-        mock.patch.object(notrack, "STOP_NS", FAR_NS),
-        mock.patch.object(time, "sleep", finish),
-        mock.patch.object(conntrack, "adopt", return_value=True) as adopt,
-    ):
-        handover._hand_over_all(programs.maps["skep_untracked"])
-    assert adopt.call_count == 1
-    assert connections(programs) == []
-
-
-def test_busy_client_is_balanced_round_robin(programs: Programs) -> None:
-    make_busy(programs)
-    for number, task in enumerate((TASK, OTHER_TASK, TASK)):
-        client = (CLIENT[0], CLIENT[1] + number)
-        macs = MACS[:2] + socket.inet_aton(task[0]) + MACS[6:]
-        sent = tcp(client, task, flags=SYN, macs=macs)
-        assert run_client_ingress(programs, tcp(client, NODE, flags=SYN)) == (REDIRECT, sent)
-    response = tcp(TASK, CLIENT, flags=SYN | ACK, numbers=(1, 8))
-    sent = tcp(NODE, CLIENT, flags=SYN | ACK, numbers=(1, 8), macs=bytes(range(12)))
-    assert run_on(programs.loaded[AttachPoint.TASK_IN], response) == (REDIRECT, sent)
-    with programs.maps["skep_passed"].memory() as memory:
-        assert read_traffic(memory, NODE[1])[::2] == (4, 3)
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"until": 1},
-        {"count": notrack.BUSY_THRESHOLD - 1},
-        {"link": 2},
-        {"answered": 0},
-        {"permit": 1},
-    ],
-    ids=str,
-)
-def test_rules_choose_the_task_unless_all_conditions_hold(
-    programs: Programs, change: dict[str, int]
-) -> None:
-    make_busy(programs, **change)
-    assert from_client(programs, SYN, 0, 0) == NEXT_FILTER
-    assert connections(programs) == []
-
-
-def test_connection_is_kept_until_both_fins_are_acknowledged(programs: Programs) -> None:
-    complete_handshake(programs)
-    assert from_client(programs, FIN | ACK, 1, 1, b"12345") == REDIRECT
-    # The task has not received all of that data.
-    assert from_task(programs, FIN | ACK, 1, 3) == REDIRECT
-    assert from_client(programs, ACK, 7, 2) == REDIRECT
-    (connection,) = connections(programs)
-    assert (connection.client, connection.node, connection.task, connection.closed_sides) == (
-        CLIENT,
-        NODE,
-        TASK,
-        2,
-    )
-    assert from_task(programs, ACK, 2, 7) == REDIRECT
-    assert connections(programs) == []
-
-
-def test_reset_ends_connection_or_handshake(programs: Programs) -> None:
-    complete_handshake(programs)
-    assert from_client(programs, RST, 1, 0) == REDIRECT
-    make_busy(programs)
-    assert from_client(programs, SYN, 0, 0) == REDIRECT
-    assert from_task(programs, RST | ACK, 0, 1) == REDIRECT
-    assert connections(programs) == []
-
-
-def test_out_of_window_reset_is_ignored(programs: Programs) -> None:
-    complete_handshake(programs)
-    assert from_client(programs, RST, 2**30, 0) == REDIRECT
-    assert len(connections(programs)) == 1
-
-
-def test_packets_from_another_interface_take_the_slow_path(programs: Programs) -> None:
-    complete_handshake(programs)
-    ((key, value),) = programs.maps["skep_untracked"].items()
-    offset = notrack.TO_CLIENT + packets.OUTPUT_IFINDEX
-    moved = value[:offset] + struct.pack("<I", LOOPBACK + 1) + value[offset + 4 :]
-    programs.maps["skep_untracked"].update([(key, moved)])
-    assert from_client(programs, RST, 1, 0) == NEXT_FILTER
-    assert len(connections(programs)) == 1
-
-
-def test_syn_does_not_capture_packets_of_open_connection_with_same_tuple(
-    programs: Programs,
-) -> None:
-    make_busy(programs)
-    far = 1_000_000
-    assert from_client(programs, SYN, 0, 0) == REDIRECT
-    assert from_client(programs, ACK, far, far) == NEXT_FILTER
-    assert from_task(programs, ACK, far, far) == NEXT_FILTER
-    assert from_task(programs, SYN | ACK, 0, 1) == REDIRECT
-    assert from_client(programs, ACK, far, far) == NEXT_FILTER
-    assert from_client(programs, RST, far, 0) == NEXT_FILTER
-    (attempt,) = connections(programs)
-    assert not attempt.is_due(FAR_NS)
-    assert attempt.is_abandoned(attempt.opened_at_ns + notrack.HANDSHAKE_NS)
-
-
-def test_retransmitted_syn_keeps_its_task_only_if_the_task_responded(programs: Programs) -> None:
-    make_busy(programs)
-    assert [from_client(programs, SYN, 0, 0) for _ in range(2)] == [REDIRECT, NEXT_FILTER]
-    assert connections(programs) == []
-    make_busy(programs)
-    from_client(programs, SYN, 0, 0)
-    from_task(programs, SYN | ACK, 0, 1)
-    assert from_client(programs, SYN, 0, 0) == REDIRECT
-    assert [connection.task for connection in connections(programs)] == [TASK]
-
-
-def test_full_map_keeps_connections_and_leaves_new_ones_to_the_rules(
-    programs: Programs,
-) -> None:
-    complete_handshake(programs)
-    free_entries = MAPS["skep_untracked"].max_entries - 1
-    empty = bytes(notrack.CONNECTION_BYTES)
-    programs.maps["skep_untracked"].update([(n.to_bytes(8), empty) for n in range(free_entries)])
-    packet = tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN)
-    assert run_client_ingress(programs, packet) == (NEXT_FILTER, packet)
-    assert from_client(programs, ACK, 1, 1) == REDIRECT
-
-
-def test_fragments_are_dropped_and_their_client_falls_back_to_the_rules(
-    programs: Programs,
-) -> None:
-    complete_handshake(programs)
-    assert run_client_ingress(programs, tcp(CLIENT, NODE, fragment=0x2000))[0] == DROP
-    assert (
-        run_client_ingress(programs, tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN))[0]
-        == NEXT_FILTER
-    )
-    assert from_client(programs, ACK, 1, 1) == REDIRECT
