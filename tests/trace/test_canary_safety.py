@@ -1,4 +1,4 @@
-"""Traces of canary releases that meet storage, unfinished updates, old nodes and restores."""
+"""Traces of canary releases that meet storage, unfinished updates and restores."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.server.adapters.metrics import canary_metrics, service_task_metrics
-from tests.sim.cluster.routers import ROUTER
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_canary import (
     BLUE_GREEN,
@@ -193,17 +192,17 @@ def test_release_that_waited_for_a_dependency_is_checked_again() -> None:
     def shop(release: int) -> StackSpec:
         db = spec("db", image=f"db:{release}")
         dependency = Dependency(service="web", on="db")
-        return StackSpec(name="shop", services=(web(release), db), dependencies=(dependency,))
+        return StackSpec(name="shop", services=(container(release), db), dependencies=(dependency,))
 
     stage = cluster()
     stage.deploy(shop(1))
     wait(stage)
     stage.deploy(shop(2))
-    stage.create(ROUTER)
+    report_volume(stage, stage.task("web.1"), 1)
     wait(stage)
     update = stage.stack().update
     assert update is not None
-    assert "cannot divide requests" in update.reason
+    assert "single-writer storage" in update.reason
     assert stage.service().revision == 1
 
 

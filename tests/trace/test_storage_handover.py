@@ -10,7 +10,7 @@ from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
 from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import AnonymousMount, Revision, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import AnonymousMount, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
@@ -28,7 +28,6 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.database.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import (
@@ -283,39 +282,7 @@ def test_scaling_keeps_the_fencing_and_the_task(stage: Stage) -> None:
     assert fenced_after(stage) is None
 
 
-def test_service_that_predates_default_is_fenced_at_next_deploy(stage: Stage) -> None:
-    spec = db(1, mounts=(NFS,))
-    deploy(stage, replace(spec, fencing=Fencing.KEEP))
-
-    def forget_opt_out(tx: Transaction) -> None:
-        for row in (*tx.all(Service), *tx.all(Revision)):
-            tx.update(replace(row, spec=spec))
-
-    stage.store.commit(forget_opt_out)
-    for operation in (
-        replace(spec, replicas=0),
-        replace(spec, task=replace(spec.task, force_update=1)),
-    ):
-        stage.update(operation)
-        run(stage)
-        assert fenced_after(stage) is None
-    deploy(stage, spec)
-    assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
-
-
 # Placement
-
-
-def test_a_bind_mount_from_before_an_upgrade_pins_its_task(stage: Stage) -> None:
-    deploy(stage, db(1, mounts=(BIND,)))
-    [node] = nodes_of(stage, "db")
-    [row] = stage.store.tables.all(Volume)
-    stage.store.commit(lambda tx: tx.remove(Volume, row.id))
-    stage.lead()
-    stage.settle()
-    stage.kill_node(str(node))
-    run(stage)
-    assert f"bind mount /srv/pg of this slot is on node {node}" in stage.task("db.1").status.error
 
 
 def test_a_network_mount_fails_over_only_to_nodes_that_have_it(stage: Stage) -> None:

@@ -98,7 +98,7 @@ _SIZES = {1: 0x10, 2: 0x08, 4: 0x00, 8: 0x18}
 _OPERATIONS = {"=": 0xB0, "+=": 0, "-=": 0x10, "%=": 0x90}
 _OPERATIONS |= {"&=": 0x50, "|=": 0x40, "<<=": 0x60, ">>=": 0x70}
 _COMPARES = {"==": 0x10, "!=": 0x50, ">": 0x20, ">=": 0x30, "<": 0xA0, "<=": 0xB0, "&": 0x40}
-_CALL, _EXIT, _ALWAYS, _TO_BIG_ENDIAN = 0x85, 0x95, 0x05, 0xDC
+_CALL, _EXIT, _ALWAYS = 0x85, 0x95, 0x05
 _PSEUDO_MAP_FD = 1
 _ADD_AND_FETCH = 0x01
 
@@ -189,12 +189,12 @@ class Assembler:
         self._point(Register.R2, key_at)
         self.call(Helper.MAP_LOOKUP)
 
-    def update(self, map_name: str, key_at: int, value_at: int) -> None:
+    def update(self, map_name: str, key_at: int, value_at: int, flags: int = 0) -> None:
         """Set a map entry from a key and value on the stack. Sets r0 to 0 or an error code."""
         self.load_map(Register.R1, map_name)
         self._point(Register.R2, key_at)
         self._point(Register.R3, value_at)
-        self.compute(Register.R4, "=", 0)  # BPF_ANY
+        self.compute(Register.R4, "=", flags)
         self.call(Helper.MAP_UPDATE)
 
     def remove(self, map_name: str, key_at: int) -> None:

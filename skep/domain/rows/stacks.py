@@ -118,11 +118,6 @@ class RevisionOutcome(enum.Enum):
     ROLLED_BACK = "rolled_back"
     """A manual or automatic rollback replaced it."""
 
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether the revision failed or was rolled back."""
-        return self in (RevisionOutcome.FAILED, RevisionOutcome.ROLLED_BACK)
-
 
 class StackRevision(Object, frozen=True, kw_only=True):
     """A current or earlier spec of a stack, with the IDs of its configs and secrets."""

@@ -17,6 +17,7 @@ from skep.cli.parser.stack import StackDeployOptions
 from skep.client import Cluster
 from skep.client.calls import Caller
 from skep.client.errors import Unavailable, from_call
+from skep.domain import stackstatus
 from skep.domain.base import NodeId, replace
 from skep.domain.messages import control
 from skep.domain.messages.files import ListVolumesResponse
@@ -109,7 +110,16 @@ class _Caller:
         tables = self._store.tables
         rows = sorted(tables.all(Service), key=lambda row: str(row.name))
         views = tuple(service_view(tables, row) for row in rows)
-        return control.ListServicesResponse(services=views, version=self._store.version)
+        stacks = tables.all(Stack) if request.include_stacks else ()
+        groups = stackstatus.group_by_stack(views)
+        stack_views = tuple(
+            stackstatus.evaluate(stack, groups.get(stack.id, ()))
+            for stack in stacks
+            if request.stack in (None, stack.id, stack.name)
+        )
+        return control.ListServicesResponse(
+            services=views, stacks=stack_views, version=self._store.version
+        )
 
     def _list_revisions(
         self, request: control.ListRevisionsRequest

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import ClusterId, NodeId, VolumeId, replace
+from skep.domain.base import ClusterId, VolumeId, replace
 from skep.domain.rows.objects import Cluster, Object, Volume
-from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.manager.database.store.core.command import Database
@@ -26,6 +25,7 @@ from tests.unit.manager.orchestration.scheduler.test_volumes import (
 
 BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/data")
 NFS = volume_mount(driver_options=(("type", "nfs"),))
+BIND_ROW = replace(placed_at("/srv/pg", ("web", 1, "n2")), driver="bind")
 SHARED_ROW = Volume(id=VolumeId("data"), name="data", driver=SHARED)
 
 
@@ -36,16 +36,11 @@ def restored(*rows: Object) -> list[Volume]:
     return list(restore_database(old, ClusterId("new"), 0, 1).tables.all(Volume))
 
 
-def running_on(node: str) -> Object:
-    task = waiting("old")
-    return replace(task, node_id=NodeId(node), status=replace(task.status, state=TaskState.RUNNING))
-
-
 @pytest.mark.parametrize(
     ("rows", "reason"),
     [
         ((web(volume_mount()), placed_at("data", ("web", 1, "n2"))), "was lost with node n2"),
-        ((web(BIND), running_on("n2")), "bind mount /srv/pg was on node n2"),
+        ((web(BIND), BIND_ROW), "bind mount /srv/pg was on node n2"),
         ((web(volume_mount(driver=SHARED)), SHARED_ROW), "predates the cluster restore"),
         ((web(NFS, stop_after_disconnect_ns=10**10),), "predates the cluster restore"),
     ],

@@ -210,7 +210,7 @@ def test_vanished_path_rejects_a_change_but_not_a_repeated_deploy(state: PathSta
     ("third", "reason"),
     [
         (docker_node("n3", state=NodeState.DOWN), "is down"),
-        (docker_node("n3", can_probe=False), "without a container engine"),
+        (docker_node("n3", can_probe=False), "runs without a container engine"),
         (docker_node("n3"), "did not report"),
     ],
 )
