@@ -79,7 +79,7 @@ def test_cached_flow_is_translated_and_redirected(programs: Programs) -> None:
         assert result == REDIRECT
         assert after == tcp(CLIENT, TASK, macs=MACS)
     with programs.maps["skep_passed"].memory() as memory:
-        assert read_traffic(memory, NODE[1]) == (2, 2 * (len(after) - 14), 0)
+        assert read_traffic(memory, NODE[1]) == (2, 2 * (len(after) - 14))
         assert read_traffic(memory, TASK[1]) == (0, 0, 0)
 
 
