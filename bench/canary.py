@@ -17,7 +17,7 @@ from random import Random
 
 from bench.report import Effort, Row, at_most, run
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.history import STEP_S, HistoryOf
+from skep.domain.messages.history import STEP_S, HistoryScope
 from skep.domain.rows.canary import CanaryPhase
 from skep.manager.controllers.analysis.core.judge import Action
 from tests.support.canary_model import AUTOMATIC, Outcome, Workload, simulate_release
@@ -91,10 +91,10 @@ def measure_freshness(site: Site, trials: int) -> Row:
     shop, ages_s = Shop(site, "fresh").start(), list[float]()
 
     def count_errors() -> int:
-        response = site.sdk.history.get(HistoryOf.HOSTS, shop.name, since_s=600, step_s=STEP_S)
+        response = site.sdk.history.get(HistoryScope.HOSTS, shop.name, since_s=600, step_s=STEP_S)
         return sum(p > 0 for s in response.series if s.measure == "errors" for p in s.points)
 
-    eventually(lambda: site.sdk.history.get(HistoryOf.HOSTS, shop.name, step_s=5).series, WAIT_S)
+    eventually(lambda: site.sdk.history.get(HistoryScope.HOSTS, shop.name, step_s=5).series, WAIT_S)
     for trial in range(trials):
         # Spread the requests over the sampling period.
         time.sleep(STEP_S * trial / trials)

@@ -29,8 +29,8 @@ from skep.domain.messages.history import (
     STEP_S,
     GetHistoryRequest,
     GetHistoryResponse,
-    HistoryOf,
     HistoryReport,
+    HistoryScope,
     Sample,
     SampleBatch,
     Subject,
@@ -127,7 +127,7 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
                 await calls[REPORT](codec.encode(_report(node, env.wall() // SECOND_NS)))
         grown_mb = machine.memory_mb("self")["Rss"] - before_mb
         yield at_most("manager memory for the history of 1,000 tasks", "MB", grown_mb, 15)
-        request, times_ms = codec.encode(GetHistoryRequest(of=HistoryOf.SERVICES)), []
+        request, times_ms = codec.encode(GetHistoryRequest(scope=HistoryScope.SERVICES)), []
         for _ in range(effort.select(20, 5, 1)):
             start_time = time.perf_counter()
             response = codec.decode(GetHistoryResponse, await calls[GET](request))

@@ -266,7 +266,7 @@ class Bench:
         channel = self._env.transport.channel(self._plan.sockets[node])
         try:
             data = codec.encode(request)
-            return await channel.call(f"skep.v1.Attach/{name}", data, deadline_s=TIMEOUT_S)
+            return await channel.call(f"skep.v1.Netproxy/{name}", data, deadline_s=TIMEOUT_S)
         finally:
             await channel.close()
 

@@ -31,7 +31,7 @@ class EtcdApi:
         return Message(_field(1, b"bench/" + MARK))
 
     def raft_state(self, server: str, response: bytes) -> RaftState:
-        """StatusResponse: header = 1 (member_id = 2), leader = 4."""
+        """GetStatusResponse: header = 1 (member_id = 2), leader = 4."""
         fields = dict(_fields(response))
         header = fields[1]
         assert isinstance(header, bytes)

@@ -18,7 +18,7 @@ from skep.domain.messages.calls import Call, CallBatch, ResponseBatch
 # Clients beyond this number share connections, as they would within one process.
 MAX_CONNECTIONS = 16
 END_DEADLINE_S = 30.0
-CALLS = "skep.v1.Control/Calls"
+CALLS = "skep.v1.Control/StreamCalls"
 PROBE_PERIOD_S = 0.01
 
 
@@ -59,13 +59,13 @@ async def status(members: Members, clients: int, span_s: float) -> Load:
 
 
 async def write_stream(members: Members, size_bytes: int, clients: int, span_s: float) -> Load:
-    """Create objects over a `Control/Calls` stream, with `clients` calls in flight."""
+    """Create objects over a `Control/StreamCalls` stream, with `clients` calls in flight."""
     messages = _writes(members, size_bytes)
     return await _stream(members, members.api.write_method, messages, clients, span_s)
 
 
 async def read_stream(members: Members, clients: int, span_s: float) -> Load:
-    """Make linearizable reads over a `Control/Calls` stream, with `clients` calls in flight."""
+    """Make linearizable reads over `Control/StreamCalls`, with `clients` calls in flight."""
     return await _stream(members, members.api.read_method, _reads(members), clients, span_s)
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.identity import current_caller
-from skep.domain.messages.tables import ShowRequest, ShowResponse
+from skep.domain.messages.tables import GetTableRequest, GetTableResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task
 from skep.errors import CallError, Code
@@ -18,7 +18,7 @@ from skep.manager.database.store.store import Store
 from skep.runtime.env import CallHandler, Env
 from skep.runtime.env import Service as Served
 
-METHOD = "skep.v1.Control/Show"
+METHOD = "skep.v1.Control/GetTable"
 
 # Rendering 100 rows takes 10 ms. Beyond these limits, clients render the list themselves.
 LIMITS: dict[type[Object], int] = {
@@ -71,13 +71,13 @@ class TableHandler:
         return {METHOD: self._show}
 
     async def _show(self, data: bytes) -> bytes:
-        request = codec.decode(ShowRequest, data)
+        request = codec.decode(GetTableRequest, data)
         caller, tables = current_caller.get(), self._store.tables
         if caller is None:
             raise CallError(Code.PERMISSION_DENIED, "this call requires a certificate")
         if any(tables.count(kind) > limit for kind, limit in LIMITS.items()):
             raise CallError(Code.UNIMPLEMENTED, "the cluster has too many objects for this call")
-        if request.command == "node.ls" and any(node.jobs_end_ns for node in tables.all(Node)):
+        if request.command == "node.ls" and any(node.jobs_end_at_ns for node in tables.all(Node)):
             # The list shows the deadline, which depends on the client's clock and time zone.
             raise CallError(
                 Code.UNIMPLEMENTED,
@@ -106,4 +106,4 @@ class TableHandler:
                 raise to_call(error) from None
         # Some reads ignore errors and return partial results.
         budget.check()
-        return codec.encode(ShowResponse(json=msgspec.json.encode(result).decode()))
+        return codec.encode(GetTableResponse(json=msgspec.json.encode(result).decode()))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from skep.api import codec
-from skep.domain.messages.attach import EXIT_REASON_FILE, StatusRequest, StatusResponse
+from skep.domain.messages.attach import EXIT_REASON_FILE, GetStatusRequest, GetStatusResponse
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.netproxy.network.calls import SERVICE
@@ -15,7 +15,7 @@ from skep.netproxy.network.node import NodeNetwork
 from skep.runtime.env import Service
 
 
-def describe_status(progress: Progress, *, has_ingress_address: bool) -> StatusResponse:
+def describe_status(progress: Progress, *, has_ingress_address: bool) -> GetStatusResponse:
     """Return whether the node is attached to the ingress network, and its remaining problems."""
     # Problems with one service, or with the host's firewall, leave the node usable.
     blockers = [error for error in progress.errors if error.startswith(f"{ALL_PORTS}: network")]
@@ -25,19 +25,19 @@ def describe_status(progress: Progress, *, has_ingress_address: bool) -> StatusR
         blockers = [*progress.errors, "it has not received the cluster's state"]
     elif not has_ingress_address:
         blockers.append("the node has no address on the ingress network")
-    return StatusResponse(waiting_for=next(iter(blockers), ""), problems=progress.errors)
+    return GetStatusResponse(waiting_for=next(iter(blockers), ""), problems=progress.errors)
 
 
 def add_status_handler(calls: Service, progress: Progress, network: NodeNetwork) -> Service:
     """Return `calls` with a Status handler."""
 
     async def handle(data: bytes) -> bytes:
-        codec.decode(StatusRequest, data)
+        codec.decode(GetStatusRequest, data)
         return codec.encode(
             describe_status(progress, has_ingress_address=network.has_ingress_address)
         )
 
-    return Service({**calls.calls, f"{SERVICE}/Status": handle}, calls.streams)
+    return Service({**calls.calls, f"{SERVICE}/GetStatus": handle}, calls.streams)
 
 
 @contextlib.contextmanager

@@ -16,13 +16,13 @@ from skep.api import codec
 from skep.domain.base import Pairs
 from skep.domain.ingress import PING_PORT
 from skep.domain.messages.attach import (
-    FactsRequest,
-    FactsResponse,
-    RouterPortsRequest,
-    RouterPortsResponse,
+    GetAttributesRequest,
+    GetAttributesResponse,
+    GetTrafficRequest,
+    GetTrafficResponse,
+    SetRouterPortsRequest,
+    SetRouterPortsResponse,
     TrafficCount,
-    TrafficRequest,
-    TrafficResponse,
 )
 from skep.domain.messages.history import DETAILS
 from skep.domain.messages.livemetrics import (
@@ -76,13 +76,13 @@ def add_facts_handler(
     """
 
     async def facts(data: bytes) -> bytes:
-        codec.decode(FactsRequest, data)
+        codec.decode(GetAttributesRequest, data)
         quarantined = quarantine.node_attributes(
             RECORDS_NOTE, () if state_dir is None else (state_dir,)
         )
-        return codec.encode(FactsResponse(attributes=(*notes, *live_notes(), *quarantined)))
+        return codec.encode(GetAttributesResponse(attributes=(*notes, *live_notes(), *quarantined)))
 
-    return Service({**calls.calls, f"{SERVICE}/Facts": facts}, calls.streams)
+    return Service({**calls.calls, f"{SERVICE}/GetAttributes": facts}, calls.streams)
 
 
 def add_traffic_handler(
@@ -96,10 +96,10 @@ def add_traffic_handler(
     """
 
     async def handle(data: bytes) -> bytes:
-        codec.decode(TrafficRequest, data)
+        codec.decode(GetTrafficRequest, data)
         found = await asyncio.to_thread(lambda: tuple(counts()))
         found += await requests.read_history() if requests else ()
-        response = TrafficResponse(
+        response = GetTrafficResponse(
             counts=tuple(count for count in found if count.subject not in DETAILS),
             details=tuple(count for count in found if count.subject in DETAILS),
         )
@@ -109,7 +109,7 @@ def add_traffic_handler(
         service_ids = codec.decode(MetricsRequest, data).service_ids
         return codec.encode(await requests.read_live(service_ids) if requests else RouterCounters())
 
-    handlers = {f"{SERVICE}/Traffic": handle, f"{SERVICE}/CountRequests": count_requests}
+    handlers = {f"{SERVICE}/GetTraffic": handle, f"{SERVICE}/CountRequests": count_requests}
     return Service({**calls.calls, **handlers}, calls.streams)
 
 
@@ -164,7 +164,7 @@ def add_router_ports_handler(calls: Service, ports: RouterPorts) -> Service:
     """Return `calls` with a RouterPorts handler that checks port availability."""
 
     async def handle(data: bytes) -> bytes:
-        asked = codec.decode(RouterPortsRequest, data)
-        return codec.encode(RouterPortsResponse(problem=await ports.check(asked.ports)))
+        asked = codec.decode(SetRouterPortsRequest, data)
+        return codec.encode(SetRouterPortsResponse(problem=await ports.check(asked.ports)))
 
-    return Service({**calls.calls, f"{SERVICE}/RouterPorts": handle}, calls.streams)
+    return Service({**calls.calls, f"{SERVICE}/SetRouterPorts": handle}, calls.streams)

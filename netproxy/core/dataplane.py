@@ -146,7 +146,7 @@ class Dataplane(Protocol):
     async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
         """Return whether a local task has an in-flight request on any TCP connection.
 
-        Connections from `peers` are ignored. See `skep.domain.messages.attach.BusyRequest`.
+        Connections from `peers` are ignored. See `skep.domain.messages.attach.CheckBusyRequest`.
         """
 
     async def probe(

@@ -358,9 +358,9 @@ class EndpointWatcher(Actor[Message]):
             await self._step_selector(selector.StreamFailed(now, number, str(error)))
             return
         self._progress.is_duplicate = False
-        if update.question is not None:
+        if update.query is not None:
             # A diagnosis can take seconds, so run it without blocking updates.
-            self._diagnosis = self.env.spawn("netproxy-diagnosis", self._diagnose(update.question))
+            self._diagnosis = self.env.spawn("netproxy-diagnosis", self._diagnose(update.query))
         elif update.managers:
             self._save_requested.set()
         elif update.router is not None:
@@ -375,7 +375,7 @@ class EndpointWatcher(Actor[Message]):
         await self._step_selector(selector.FrameReceived(now, number, update.managers))
 
     async def _diagnose(self, question: NetworkQuery) -> None:
-        diagnosis = Diagnosis(question_id=question.id, node_id=self._identity.node_id)
+        diagnosis = Diagnosis(query_id=question.id, node_id=self._identity.node_id)
         if not question.is_ping or question.exchange is not None:
             diagnosis = await self._network.diagnose(question)
         table = self._table

@@ -320,7 +320,7 @@ class NodeNetwork:
     async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         if question.exchange is not None:
             result = await self.run_exchange(question.exchange) if self.run_exchange else None
-            return Diagnosis(question_id=question.id, node_id=self._node_id, exchange=result)
+            return Diagnosis(query_id=question.id, node_id=self._node_id, exchange=result)
         async with self._lock:
             differences = await self._plane.differences()
         if differences:
@@ -341,12 +341,12 @@ class NodeNetwork:
             name_result = await diagnoser.explain(question.name, question.task_id, attached, own)
         count = len(self.attached.by_task)
         return Diagnosis(
-            question_id=question.id,
+            query_id=question.id,
             node_id=self._node_id,
             plane=self._plane.name,
             differences=differences,
             details=(f"{count} attached task{'' if count == 1 else 's'}", *self._plane.facts()),
-            answer=name_result,
+            resolution=name_result,
             paths=PathCheck(problems=paths.problems),
             warnings=await self.find_warnings() if self.find_warnings and not question.name else (),
         )

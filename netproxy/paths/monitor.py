@@ -196,7 +196,7 @@ class PathMonitor:
             transport=transport,
             state=path.state,
             port=self._prober.get_port(transport),
-            is_heard=path.state is PathState.DEAD and path.is_heard(self._env.now()),
+            is_received=path.state is PathState.DEAD and path.is_received(self._env.now()),
         )
 
     async def _save(self) -> None:

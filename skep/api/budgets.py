@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from skep.domain.base import Struct, get_wire_name, unwrap_type
+from skep.domain.base import Struct, unwrap_type
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
 from skep.domain.messages.paths import PATHS_LIMIT
@@ -70,12 +70,12 @@ MESSAGE_BUDGETS: Mapping[str, int] = {
     "images.CheckReaderRequest": _SMALL,
     "images.LocateImageRequest": _SMALL,
     "images.LocatePulledRequest": _SMALL,
-    "images.ImageNeedsRequest": _LARGE,
+    "images.GetImageNeedsRequest": _LARGE,
     "images.ImageReport": _SMALL,
     "images.ReadBlobRequest": _SMALL,
     "images.BlobData": 2 * MIB,
     "history.HistoryReport": _LARGE,
-    "execution.ExecAnswer": _LARGE,
+    "execution.ExecWorkerMessage": _LARGE,
     "endpoints.NetproxyMessage": _LARGE,
 }
 """Maximum encoded size in bytes of each message that a worker sends, keyed by module and name."""
@@ -111,7 +111,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "engines": Budget(length=1 * KIB, items=16),
         # The longest attribute, which lists mounts, is up to 16 KiB. Engine labels are attributes
         # too.
-        "notes": Budget(length=64 * KIB, items=1000),
+        "attributes": Budget(length=64 * KIB, items=1000),
         "disk_problem": Budget(length=4 * KIB),
         "disk_warning": Budget(length=4 * KIB),
     },
@@ -138,7 +138,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "container_id": WORD,
         "volumes": Budget(length=8 * KIB, items=256, total=64_000),
     },
-    "Cause": {"facts": Budget(length=8 * KIB, items=32, total=8000)},
+    "Cause": {"details": Budget(length=8 * KIB, items=32, total=8000)},
     "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
     "PathResponse": {
         "request_id": WORD,
@@ -167,15 +167,17 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "LocateImageRequest": {"digest": WORD},
     "LocatePulledRequest": {"digest": WORD},
     # Never truncated: the node would delete any image that is missing from the response.
-    "ImageNeedsRequest": {"references": Budget(length=8 * KIB, items=100_000, reject_excess=True)},
+    "GetImageNeedsRequest": {
+        "references": Budget(length=8 * KIB, items=100_000, reject_excess=True)
+    },
     "ImageReport": {"digest": WORD, "problem": TEXT},
     # Agents send up to 60 at a time.
-    "HistoryReport": {"moments": Budget(items=120)},
-    "Moment": {
-        "readings": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
+    "HistoryReport": {"batches": Budget(items=120)},
+    "SampleBatch": {
+        "samples": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
         "details": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
     },
-    "Reading": {"values": Budget(items=32), "service": WORD, "name": WORD},
+    "Sample": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,
     "ExecOutput": {
         # A chunk of a file or backup, or a task's entire process list.
@@ -210,20 +212,20 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     },
     "PathResult": {"peer_id": WORD},
     "Diagnosis": {
-        "question_id": WORD,
+        "query_id": WORD,
         "node_id": WORD,
         "plane": WORD,
         "problems": LINES,
         "differences": LINES,
         "warnings": LINES,
-        "facts": LINES,
+        "details": LINES,
     },
-    "NameAnswer": {
+    "NameResolution": {
         "name": WORD,
         "kind": WORD,
         "network": WORD,
         "service": WORD,
-        "why": TEXT,
+        "reason": TEXT,
         "addresses": Budget(length=1 * KIB, items=65_536),
         "sharing": Budget(length=1 * KIB, items=10_000),
         "probes": Budget(items=256),
@@ -232,7 +234,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ReadBlobRequest": {"image": WORD, "digest": WORD, "repository": WORD, "login": WORD},
     "BlobData": {"data": Budget(length=2 * MIB, reject_excess=True)},
 }
-"""Budgets by message and field wire name. Numbers, booleans and enums need no entry."""
+"""Budgets by message and field name. Numbers, booleans and enums need no entry."""
 
 _STRINGS: Mapping[Any, Callable[[Any], Iterable[str]]] = {
     str: iter,
@@ -261,7 +263,7 @@ fits.
 def get_message_budget(kind: type[Struct]) -> int | None:
     """Return the size limit in bytes of an encoded message, or None if workers never send it."""
     module = kind.__module__.rpartition(".")[2]
-    return MESSAGE_BUDGETS.get(f"{module}.{get_wire_name(kind)}")
+    return MESSAGE_BUDGETS.get(f"{module}.{kind.__name__}")
 
 
 def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
@@ -277,9 +279,7 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
 
     def decode_within_budget(data: bytes) -> Any:
         if len(data) > limit_bytes:
-            raise Rejected(
-                f"{get_wire_name(kind)}: message exceeds the limit of {limit_bytes} bytes"
-            )
+            raise Rejected(f"{kind.__name__}: message exceeds the limit of {limit_bytes} bytes")
         usage = _Usage()
         message = fit(decode(data), usage)
         if truncated := usage.truncated:
@@ -294,12 +294,12 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
 
 
 def _compile_struct(kind: type[Struct]) -> _Fit:
-    budgets = FIELD_BUDGETS.get(get_wire_name(kind), {})
+    budgets = FIELD_BUDGETS.get(kind.__name__, {})
     # Most values are empty or short strings, so they are checked inline without a function call.
     fields: list[tuple[str, int, _Fit]] = []
     for member in msgspec.structs.fields(kind):
-        budget = budgets.get(member.encode_name, DEFAULT)
-        if fit := _compile(member.type, budget, f"{get_wire_name(kind)}.{member.encode_name}"):
+        budget = budgets.get(member.name, DEFAULT)
+        if fit := _compile(member.type, budget, f"{kind.__name__}.{member.name}"):
             length = budget.length if unwrap_type(member.type) in (str, bytes) else 0
             fields.append((member.name, length, fit))
 

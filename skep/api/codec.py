@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from skep.api.budgets import get_message_budget, limit_decoder
-from skep.domain.base import Struct, decoder, get_wire_fields, get_wire_name
+from skep.domain.base import Struct, decoder
 from skep.domain.base import unwrap_type as unwrap_type
 from skep.errors import Rejected
 
@@ -63,12 +63,12 @@ def decode(kind: type[S], data: bytes) -> S:
         message: S = read(data)
     except _DECODE_ERRORS as error:
         if len(data) > _EXPLAINED_BYTES and get_message_budget(kind) is not None:
-            raise Rejected(f"invalid {get_wire_name(kind)}: {str(error)[:_ERROR_LIMIT]}") from None
+            raise Rejected(f"invalid {kind.__name__}: {str(error)[:_ERROR_LIMIT]}") from None
         field_error = _locate_error(kind, data, error)
         raise (
             field_error
             if field_error.field
-            else Rejected(f"invalid {get_wire_name(kind)}: {field_error}")
+            else Rejected(f"invalid {kind.__name__}: {field_error}")
         ) from None
     if _may_be_too_large(data) and _has_large_integer(message):
         _validate_encodable(message)
@@ -118,9 +118,7 @@ def _validate_encodable(value: Any) -> None:
                 # argument.
                 raise Rejected(str(error)) from None
         case Struct():
-            parts = (
-                (name, getattr(value, attribute)) for attribute, name in get_wire_fields(value)
-            )
+            parts = ((name, getattr(value, name)) for name in value.__struct_fields__)
         # Skip float tuples: every float is valid, and a time series message has thousands.
         case tuple() if not (value and type(value[0]) is float):
             parts = ((f"[{index}]", item) for index, item in enumerate(value))
@@ -158,5 +156,5 @@ def _iter_parts(
         elif issubclass(annotation, Struct):
             raw_fields = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
             for field in msgspec.structs.fields(annotation):
-                if field.required or field.encode_name in raw_fields:
-                    yield field.encode_name, field.type, raw_fields.get(field.encode_name)
+                if field.required or field.name in raw_fields:
+                    yield field.name, field.type, raw_fields.get(field.name)

@@ -26,21 +26,12 @@ from google.protobuf.message import Message
 
 from skep.api.codec import unwrap_type
 from skep.api.methods import METHODS, SERVICES, Streamed
-from skep.domain.base import Pairs, Struct, get_wire_name
+from skep.domain.base import Pairs, Struct
 
 PACKAGE = "skep.v1"
 
-REMOVED: Mapping[str, tuple[int, ...]] = {
-    "DeployStackResponse": (9, 10),
-    "JoinResponse": (5,),
-    "LogPage": (2, 4),
-    "NodeDescription": (3,),
-    "NodeEntry": (2, 6),
-    "RunSpec": (16,),
-    "ServiceView": (5,),
-    "StackSpec": (4, 5),
-}
-"""Numbers of removed fields and enum values. They are reserved and must never be reused."""
+REMOVED: Mapping[str, tuple[int, ...]] = {}
+"""Numbers of removed fields and enum values, by type name. They must never be reused."""
 
 SCALARS = {int: "int64", bool: "bool", float: "double", str: "string", bytes: "bytes"}
 
@@ -58,15 +49,12 @@ class Field(NamedTuple):
     """A field of a protobuf message."""
 
     name: str
-    """Field name in protobuf."""
     number: int
     is_required: bool
     """Whether a message that lacks this field is rejected."""
     label: Label
     value_type: type
     """Type of a single value."""
-    attribute: str
-    """Attribute name in Python."""
 
 
 @functools.cache
@@ -74,13 +62,13 @@ def fields(kind: type[Struct]) -> tuple[Field, ...]:
     """Return the protobuf fields of a type."""
     numbered = zip(_numbers(kind), msgspec.structs.fields(kind), strict=False)
     return tuple(
-        Field(field.encode_name, number, field.required, *_label_and_type(field), field.name)
+        Field(field.name, number, field.required, *_label_and_type(field))
         for number, field in numbered
     )
 
 
 def _numbers(kind: type) -> Iterator[int]:
-    removed = REMOVED.get(get_wire_name(kind), ())
+    removed = REMOVED.get(kind.__name__, ())
     return (number for number in itertools.count(1) if number not in removed)
 
 
@@ -102,7 +90,7 @@ def enum_numbers(enum_type: type[enum.Enum]) -> dict[Any, int]:
 
 def enum_values(enum_type: type[enum.Enum]) -> dict[str, int]:
     """Return the enum's numbers keyed by protobuf name, such as "NODE_STATE_READY"."""
-    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", get_wire_name(enum_type)).upper()
+    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", enum_type.__name__).upper()
     numbers = {
         f"{prefix}_{member.name}": number for member, number in enum_numbers(enum_type).items()
     }
@@ -133,10 +121,10 @@ def message_type(kind: type[Struct]) -> type[Message]:
     """
     if kind not in api_types():
         raise LookupError(
-            f"{get_wire_name(kind)} has no protobuf message: no method in skep.api.methods uses it"
+            f"{kind.__name__} has no protobuf message: no method in skep.api.methods uses it"
         )
     return message_factory.GetMessageClass(
-        pool().FindMessageTypeByName(f"{PACKAGE}.{get_wire_name(kind)}")
+        pool().FindMessageTypeByName(f"{PACKAGE}.{kind.__name__}")
     )
 
 
@@ -146,9 +134,9 @@ def pool() -> descriptor_pool.DescriptorPool:
     file = FileDescriptorProto(name="skep/v1/skep.proto", package=PACKAGE, syntax="proto3")
     for kind in api_types():
         if issubclass(kind, Struct):
-            _describe(kind, file.message_type.add(name=get_wire_name(kind)))
+            _describe(kind, file.message_type.add(name=kind.__name__))
         else:
-            values = file.enum_type.add(name=get_wire_name(kind)).value
+            values = file.enum_type.add(name=kind.__name__).value
             for name, number in enum_values(kind).items():
                 values.add(name=name, number=number)
     for service, methods in SERVICES.items():
@@ -167,7 +155,7 @@ def pool() -> descriptor_pool.DescriptorPool:
 
 
 def _describe(kind: type[Struct], message: DescriptorProto) -> None:
-    for number in REMOVED.get(get_wire_name(kind), ()):
+    for number in REMOVED.get(kind.__name__, ()):
         message.reserved_range.add(start=number, end=number + 1)
     for field in fields(kind):
         proto = message.field.add(name=field.name, number=field.number)
@@ -196,4 +184,4 @@ def _describe(kind: type[Struct], message: DescriptorProto) -> None:
 
 
 def _full_name(kind: type) -> str:
-    return f".{PACKAGE}.{get_wire_name(kind)}"
+    return f".{PACKAGE}.{kind.__name__}"

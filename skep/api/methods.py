@@ -83,7 +83,7 @@ class Method(NamedTuple):
 SERVICES: Mapping[str, Mapping[str, Method]] = {
     "Control": {
         "GetCluster": Method(control.GetClusterRequest, control.GetClusterResponse),
-        "Show": Method(tables.ShowRequest, tables.ShowResponse),
+        "GetTable": Method(tables.GetTableRequest, tables.GetTableResponse),
         "ListNodes": Method(control.ListNodesRequest, control.ListNodesResponse),
         "GetNode": Method(control.GetRequest, nodes.Node),
         "UpdateNode": Method(control.UpdateNodeRequest, nodes.Node),
@@ -198,36 +198,42 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ContinueRecovery": Method(recovery.ContinueRecoveryRequest, recovery.RecoveryView),
         "ResumeCluster": Method(recovery.ResumeClusterRequest, recovery.RecoveryView),
         "UpdateCluster": Method(control.UpdateClusterRequest, objects.Cluster),
-        "SetAutolock": Method(autolock.SetAutolockRequest, autolock.AutolockSet),
+        "SetAutolock": Method(autolock.SetAutolockRequest, autolock.SetAutolockResponse),
         "GetHistory": Method(history.GetHistoryRequest, history.GetHistoryResponse),
         "ListManagers": Method(managers.ListManagersRequest, managers.ListManagersResponse),
-        "AddManager": Method(managers.AddManagerRequest, managers.ManagersChanged),
-        "RemoveManager": Method(managers.RemoveManagerRequest, managers.ManagersChanged),
-        "TransferLeadership": Method(managers.TransferLeadershipRequest, managers.ManagersChanged),
-        "Calls": Method(calls.CallBatch, calls.ResponseBatch, Streamed.BOTH),
+        "AddManager": Method(managers.AddManagerRequest, managers.ChangeManagersResponse),
+        "RemoveManager": Method(managers.RemoveManagerRequest, managers.ChangeManagersResponse),
+        "TransferLeadership": Method(
+            managers.TransferLeadershipRequest, managers.ChangeManagersResponse
+        ),
+        "StreamCalls": Method(calls.CallBatch, calls.ResponseBatch, Streamed.BOTH),
         "Watch": Method(control.WatchRequest, control.WatchEvent, Streamed.RESPONSES),
-        "Logs": Method(logs.LogsRequest, logs.LogEvent, Streamed.RESPONSES),
-        "Backup": Method(managers.BackupRequest, managers.BackupPart, Streamed.RESPONSES),
+        "ReadLogs": Method(logs.ReadLogsRequest, logs.LogEvent, Streamed.RESPONSES),
+        "BackupCluster": Method(
+            managers.BackupClusterRequest, managers.BackupChunk, Streamed.RESPONSES
+        ),
     },
     "Managers": {
-        "Report": Method(managers.ManagerReport, managers.ManagerReportResponse),
-        "Diagnose": Method(control.DiagnoseNetworkRequest, control.DiagnoseNetworkResponse),
+        "ReportStatus": Method(managers.ManagerReport, managers.ManagerReportResponse),
+        "DiagnoseNetproxies": Method(
+            control.DiagnoseNetworkRequest, control.DiagnoseNetworkResponse
+        ),
         "FollowHistory": Method(history.FollowHistoryRequest, history.FollowHistoryResponse),
-        "Figures": Method(managers.ManagerMetricsRequest, managers.ManagerMetrics),
-        "Exchange": Method(preflight.NodeExchanges, preflight.NodeExchanges),
+        "GetManagerMetrics": Method(managers.GetManagerMetricsRequest, managers.ManagerMetrics),
+        "ExchangeProbes": Method(preflight.NodeExchanges, preflight.NodeExchanges),
     },
-    "People": {
+    "Users": {
         "CreateUser": Method(users.CreateUserRequest, users.UserCertificate),
         "ListUsers": Method(users.ListUsersRequest, users.ListUsersResponse),
-        "GetRights": Method(users.GetPermissionsRequest, users.Permissions),
+        "GetPermissions": Method(users.GetPermissionsRequest, users.Permissions),
         "SetQuota": Method(users.SetQuotaRequest, users.User),
         "RotateUser": Method(users.RotateUserRequest, users.UserCertificate),
         "RenewUser": Method(users.RenewUserRequest, users.UserCertificate),
         "RemoveUser": Method(control.RemoveRequest, control.RemoveResponse),
-        "ListAudit": Method(users.ListAuditRequest, users.ListAuditResponse),
-        "CreatePageLink": Method(users.CreateLoginLinkRequest, users.LoginLink),
+        "ListAuditEntries": Method(users.ListAuditEntriesRequest, users.ListAuditEntriesResponse),
+        "CreateLoginLink": Method(users.CreateLoginLinkRequest, users.LoginLink),
         "ReportAudit": Method(users.AuditReport, users.AuditReportResponse),
-        "UsePageLink": Method(users.UseLoginLinkRequest, users.WebLogin),
+        "UseLoginLink": Method(users.UseLoginLinkRequest, users.WebLogin),
     },
     "Identity": {
         "Join": Method(joining.JoinRequest, joining.JoinResponse),
@@ -246,25 +252,25 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
     "Execution": {
         "Exec": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Upgrade": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
-        "Volume": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
-        "Observe": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
+        "AccessVolume": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
+        "ObserveTask": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Copy": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "AttachRun": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Forward": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Push": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
     },
     "Images": {
-        "Locate": Method(images.LocateImageRequest, images.ImageSources),
+        "LocateImage": Method(images.LocateImageRequest, images.ImageSources),
         "LocatePulled": Method(images.LocatePulledRequest, images.PulledSources),
         "CheckReader": Method(images.CheckReaderRequest, images.CheckReaderResponse),
-        "Report": Method(images.ImageReport, images.ImageReportResponse),
-        "Needs": Method(images.ImageNeedsRequest, images.ImageNeeds),
+        "ReportImage": Method(images.ImageReport, images.ImageReportResponse),
+        "GetImageNeeds": Method(images.GetImageNeedsRequest, images.ImageNeeds),
     },
     "History": {
-        "Report": Method(history.HistoryReport, history.HistoryReportResponse),
+        "ReportHistory": Method(history.HistoryReport, history.HistoryReportResponse),
     },
     "ImageNodes": {
-        "Read": Method(images.ReadBlobRequest, images.BlobData, Streamed.RESPONSES),
+        "ReadBlob": Method(images.ReadBlobRequest, images.BlobData, Streamed.RESPONSES),
     },
     "ExecutionWorkers": {
         "RunExec": Method(execution.ExecWorkerMessage, execution.ExecMessage, Streamed.BOTH),
@@ -276,16 +282,16 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
     "Endpoints": {
         "Follow": Method(endpoints.NetproxyMessage, endpoints.EndpointUpdate, Streamed.BOTH),
     },
-    "Attach": {
+    "Netproxy": {
         "Attach": Method(attach.AttachRequest, attach.AttachResponse),
-        "Detach": Method(attach.DetachRequest, attach.AttachDone),
-        "Busy": Method(attach.BusyRequest, attach.BusyResponse),
-        "Hold": Method(attach.HoldRequest, attach.AttachDone),
-        "RouterPorts": Method(attach.RouterPortsRequest, attach.RouterPortsResponse),
-        "Traffic": Method(attach.TrafficRequest, attach.TrafficResponse),
+        "Detach": Method(attach.DetachRequest, attach.AttachmentResult),
+        "CheckBusy": Method(attach.CheckBusyRequest, attach.CheckBusyResponse),
+        "HoldTasks": Method(attach.HoldTasksRequest, attach.AttachmentResult),
+        "SetRouterPorts": Method(attach.SetRouterPortsRequest, attach.SetRouterPortsResponse),
+        "GetTraffic": Method(attach.GetTrafficRequest, attach.GetTrafficResponse),
         "CountRequests": Method(livemetrics.MetricsRequest, livemetrics.RouterCounters),
-        "Status": Method(attach.StatusRequest, attach.StatusResponse),
-        "Facts": Method(attach.FactsRequest, attach.FactsResponse),
+        "GetStatus": Method(attach.GetStatusRequest, attach.GetStatusResponse),
+        "GetAttributes": Method(attach.GetAttributesRequest, attach.GetAttributesResponse),
         "CheckPaths": Method(datapaths.CheckPathsRequest, datapaths.PathCheck),
     },
 }

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from skep.api.codec import prefix_field_path
 from skep.api.descriptors import Label, enum_numbers, fields, message_type
-from skep.domain.base import Pairs, Struct, get_wire_name
+from skep.domain.base import Pairs, Struct
 from skep.errors import Rejected
 
 S = TypeVar("S", bound=Struct)
@@ -34,7 +34,7 @@ def decode(kind: type[S], data: bytes) -> S:
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise Rejected(f"invalid {get_wire_name(kind)}: {error}") from None
+        raise Rejected(f"invalid {kind.__name__}: {error}") from None
     return from_wire(kind, message)
 
 
@@ -50,7 +50,7 @@ def from_wire(kind: type[S], message: Message) -> S:
     invalid.
     """
     values = {}
-    for name, attribute, is_required, has_presence, read, _ in _field_converters(kind):
+    for name, is_required, has_presence, read, _ in _field_converters(kind):
         if has_presence and not message.HasField(name):
             if is_required:
                 raise _missing_field_error(name)
@@ -65,7 +65,7 @@ def from_wire(kind: type[S], message: Message) -> S:
                 if is_required:
                     raise _missing_field_error(name)
                 continue
-        values[attribute] = value
+        values[name] = value
     return kind(**values)
 
 
@@ -90,7 +90,6 @@ class _FieldConverter(typing.NamedTuple):
     """
 
     name: str
-    attribute: str
     is_required: bool
     has_presence: bool
     read: _Read | None
@@ -98,8 +97,8 @@ class _FieldConverter(typing.NamedTuple):
 
 
 def _fill(struct: Struct, message: Message) -> None:
-    for name, attribute, _, has_presence, _, write in _field_converters(type(struct)):
-        value = getattr(struct, attribute)
+    for name, _, has_presence, _, write in _field_converters(type(struct)):
+        value = getattr(struct, name)
         # A field without presence already defaults to its zero value.
         if value is None or not (value or has_presence):
             continue
@@ -121,7 +120,6 @@ def _field_converters(kind: type[Struct]) -> tuple[_FieldConverter, ...]:
     return tuple(
         _FieldConverter(
             field.name,
-            field.attribute,
             field.is_required,
             bool(descriptor.fields_by_name[field.name].has_presence),
             *_converter(field.label, field.value_type),
@@ -151,7 +149,7 @@ def _enum_reader(kind: type[enum.Enum]) -> _Read:
 
     def read(value: int) -> enum.Enum:
         if value not in members:
-            raise Rejected(f"unknown {get_wire_name(kind)} value {value}")
+            raise Rejected(f"unknown {kind.__name__} value {value}")
         return members[value]
 
     return read

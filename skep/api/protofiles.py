@@ -27,7 +27,7 @@ from skep.api.descriptors import (
     fields,
 )
 from skep.api.methods import SERVICES, Streamed
-from skep.domain.base import Struct, get_wire_fields, get_wire_name
+from skep.domain.base import Struct
 
 PROTO_DIR = Path(__file__).parents[2] / "proto" / "skep" / "v1"
 
@@ -62,7 +62,7 @@ FILES = {
         "The cluster's built-in image registry.",
         ("skep.domain.messages.images", "skep.domain.rows.images"),
     ),
-    "people": ("Cluster users and the audit log.", ("skep.domain.rows.users",)),
+    "users": ("Cluster users and the audit log.", ("skep.domain.rows.users",)),
     "identity": (
         "Joining a cluster and renewing certificates. Certificates and keys are PEM-encoded.",
         ("skep.domain.identity", "skep.domain.messages.joining"),
@@ -72,7 +72,7 @@ FILES = {
         "The endpoint stream that each netproxy watches. Any manager can serve it.",
         ("skep.domain.messages.endpoints",),
     ),
-    "attach": (
+    "netproxy": (
         "Calls from a worker to the netproxy on its node.",
         ("skep.domain.messages.attach",),
     ),
@@ -86,13 +86,13 @@ FILES = {
 _ANY_MANAGER = "Any manager accepts any call. Followers forward it to the leader."
 COMMENTS = {
     "Control": _ANY_MANAGER,
-    "Control/Calls": (
+    "Control/StreamCalls": (
         "Multiplexes calls to this and other services. Each response is sent as soon as it is "
         "ready, in any order."
     ),
-    "People": _ANY_MANAGER,
-    "People/ReportAudit": "Restricted to managers.",
-    "People/UsePageLink": "Restricted to managers.",
+    "Users": _ANY_MANAGER,
+    "Users/ReportAudit": "Restricted to managers.",
+    "Users/UseLoginLink": "Restricted to managers.",
     "Identity": _ANY_MANAGER,
     "Identity/Join": "Requires a join token.",
     "Identity/CheckJoin": "A dry run of Join that also tests connectivity. Requires a join token.",
@@ -106,7 +106,7 @@ COMMENTS = {
         "Installs a Skep package on a node as root. The client can send the package after the "
         "second response. The stream breaks when the node's daemons restart."
     ),
-    "Execution/Volume": (
+    "Execution/AccessVolume": (
         "Backs up, restores, deletes or measures a volume's files on a node that stores them."
     ),
     "ExecutionWorkers": "Served by the leader and called by the worker that received the request.",
@@ -114,7 +114,7 @@ COMMENTS = {
     "Images": f"{_ANY_MANAGER} Called by nodes for peer-to-peer image distribution.",
     "ImageNodes": "Served between nodes. Does not use gRPC.",
     "Managers": "Served between managers. Followers report to the leader.",
-    "Managers/Diagnose": "Queries only the nodes whose netproxy is connected to this manager.",
+    "Managers/DiagnoseNetproxies": "Queries only the netproxies connected to this manager.",
     "Workers": (
         "Served by the leader. Other managers respond with FAILED_PRECONDITION and the leader's "
         'address in the "leader" trailing metadata.'
@@ -160,13 +160,13 @@ def _file_of(kind: type) -> str:
 
 def _render_type(kind: type[Struct] | type[enum.Enum]) -> str:
     lines = []
-    if removed := REMOVED.get(get_wire_name(kind)):
+    if removed := REMOVED.get(kind.__name__):
         lines.append(f"reserved {', '.join(map(str, removed))};")
     if issubclass(kind, Struct):
         keyword = "message"
-        for name, number, _, label, value_type, attribute in fields(kind):
-            lines += _field_comment(kind, attribute)
-            value = SCALARS.get(value_type, get_wire_name(value_type))
+        for name, number, _, label, value_type in fields(kind):
+            lines += _field_comment(kind, name)
+            value = SCALARS.get(value_type, value_type.__name__)
             value = f"map<string, {value}>" if label is Label.MAP else f"{label.value} {value}"
             lines.append(f"{value.strip()} {name} = {number};")
     else:
@@ -175,14 +175,14 @@ def _render_type(kind: type[Struct] | type[enum.Enum]) -> str:
         for name, number in enum_values(kind).items():
             lines += _field_comment(kind, members.get(number, ""))
             lines.append(f"{name} = {number};")
-    about = _with_wire_names(inspect.getdoc(kind) or "", kind)
-    return _block(f"{keyword} {get_wire_name(kind)}", about, lines)
+    about = inspect.getdoc(kind) or ""
+    return _block(f"{keyword} {kind.__name__}", about, lines)
 
 
 def _field_comment(kind: type, attribute: str) -> list[str]:
     """Return the docstring of a field or enum member as comment lines."""
     docstring = _read_field_docstrings(kind.__module__).get((kind.__name__, attribute), "")
-    return _comment(_with_wire_names(docstring, kind), 98).splitlines()
+    return _comment(docstring, 98).splitlines()
 
 
 @functools.cache
@@ -202,21 +202,13 @@ def _read_field_docstrings(module: str) -> dict[tuple[str, str], str]:
     return docstrings
 
 
-def _with_wire_names(text: str, kind: type) -> str:
-    """Replace quoted Python type names, and field names of `kind`, with their wire names."""
-    names = {api_type.__name__: get_wire_name(api_type) for api_type in api_types()}
-    if issubclass(kind, Struct):
-        names.update(get_wire_fields(kind))
-    return re.sub(r"(?<=`)\w+(?=[`.])", lambda match: names.get(match[0], match[0]), text)
-
-
 def _render_service(service: str) -> str:
     lines = []
     for name, (request, response, streamed) in SERVICES[service].items():
         sent = "stream " if Streamed.REQUESTS in streamed else ""
         returned = "stream " if Streamed.RESPONSES in streamed else ""
         lines += _comment(COMMENTS.get(f"{service}/{name}", ""), 98).splitlines()
-        sent, returned = sent + get_wire_name(request), returned + get_wire_name(response)
+        sent, returned = sent + request.__name__, returned + response.__name__
         lines.append(f"rpc {name}({sent}) returns ({returned});")
     return _block(f"service {service}", COMMENTS.get(service, ""), lines)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from skep.client.calls import ResourceClient
 from skep.domain.messages.autolock import (
-    AutolockSet,
     GetUnlockKeyRequest,
     SetAutolockRequest,
+    SetAutolockResponse,
     UnlockKeyView,
 )
 
@@ -59,7 +59,7 @@ class Autolock(ResourceClient):
 
     async def _set(self, *, enabled: bool, rotate: bool = False) -> str:
         request = SetAutolockRequest(
-            request_id=self._caller.ids.new_id(), is_on=enabled, rotate=rotate
+            request_id=self._caller.ids.new_id(), enabled=enabled, rotate=rotate
         )
-        await self._caller.call("SetAutolock", request, AutolockSet)
+        await self._caller.call("SetAutolock", request, SetAutolockResponse)
         return await self.unlock_key()

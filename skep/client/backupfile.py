@@ -19,7 +19,7 @@ from typing import Annotated
 import msgspec
 
 from skep.domain.base import Struct
-from skep.domain.messages.managers import BackupHead, BackupPart
+from skep.domain.messages.managers import BackupChunk, BackupHeader
 from skep.errors import Rejected
 
 FORMAT = 1
@@ -46,7 +46,7 @@ class _FileHead(Struct, frozen=True, kw_only=True):
     """The first block. `salt` is empty in an unencrypted file."""
 
     format: int
-    of: BackupHead
+    of: BackupHeader
     salt: bytes = b""
     scrypt_cost: Annotated[int, msgspec.Meta(gt=1, le=1 << 20)]
 
@@ -115,7 +115,7 @@ class BackupWriter:
         self._digest = b""
         self._blocks = 0
 
-    def add(self, part: BackupPart) -> bytes:
+    def add(self, part: BackupChunk) -> bytes:
         """Encode the next part and return the bytes to append to the file."""
         if part.head is not None:
             head = _FileHead(format=FORMAT, of=part.head, salt=self._salt, scrypt_cost=SCRYPT_COST)
@@ -137,7 +137,7 @@ class BackupWriter:
 
 def read_backup(
     read: Callable[[int], bytes], passphrase: Callable[[], str]
-) -> Iterator[BackupPart]:
+) -> Iterator[BackupChunk]:
     """Yield the parts of a backup file.
 
     The last part is yielded only after the entire file has been verified.
@@ -166,7 +166,7 @@ def read_backup(
             f"unsupported backup format {head.format} (this version reads format {FORMAT}); use a "
             "newer version of Skep"
         )
-    yield BackupPart(head=head.of)
+    yield BackupChunk(head=head.of)
     cipher = _BlockCipher(passphrase(), head, blocks.digest) if head.salt else None
     while kind is not _Kind.END:
         number = blocks.count
@@ -174,10 +174,10 @@ def read_backup(
         if cipher is not None:
             content = cipher.decrypt(kind, number, content)
         if kind is _Kind.PIECE:
-            yield BackupPart(chunk=content)
+            yield BackupChunk(chunk=content)
     if read(1):
         raise BackupCorrupt("corrupt backup: unexpected data after the last block")
-    yield BackupPart(is_last=True)
+    yield BackupChunk(is_last=True)
 
 
 class _BlockReader:

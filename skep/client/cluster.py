@@ -35,9 +35,9 @@ from skep.domain.messages.control import (
     UpdateClusterRequest,
     WatchEvent,
 )
-from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest
+from skep.domain.messages.logs import LogEvent, LogLine, ReadLogsRequest
 from skep.domain.rows.objects import Cluster as ClusterRow
-from skep.domain.rows.objects import ProcessUse, Task
+from skep.domain.rows.objects import ProcessPolicy, Task
 from skep.runtime.env import Clock
 
 if TYPE_CHECKING:
@@ -236,7 +236,7 @@ class Cluster:
         return Recovery(self._caller)
 
     async def update(
-        self, *, processes: ProcessUse | None = None, node_timeout_s: float | None = None
+        self, *, processes: ProcessPolicy | None = None, node_timeout_s: float | None = None
     ) -> ClusterRow:
         """Update the cluster's settings. Omitted settings are unchanged.
 
@@ -345,13 +345,13 @@ class Cluster:
                 for line in event.lines:
                     print(line)
         """
-        request = LogsRequest(
+        request = ReadLogsRequest(
             services=tuple(services),
             tasks=tuple(tasks),
             tail=tail,
             since_ns=since_ns,
             follow=follow,
-            has_replaced=include_replaced,
+            include_replaced=include_replaced,
             stacks=tuple(stacks),
         )
         return streams.logs(self._caller, request)

@@ -323,8 +323,8 @@ def drain_text(
 def _eviction_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
     if not task.is_wanted:
         return f"{task.name} is stopping"
-    if task.is_active_job_task and node.jobs_end_ns is not None:
-        return f"{task.name} is a job and may run until {format_time(node.jobs_end_ns)}"
+    if task.is_active_job_task and node.jobs_end_at_ns is not None:
+        return f"{task.name} is a job and may run until {format_time(node.jobs_end_at_ns)}"
     replacements = [
         candidate
         for candidate in tasks
@@ -392,6 +392,6 @@ def _may_roll_back(spec: ServiceSpec) -> bool:
 def _rollout_duration_s(spec: ServiceSpec, policy: UpdatePolicy, slots: int) -> float:
     batches = math.ceil(slots / (policy.parallelism or slots or 1))
     start_bound_ns = spec.task.run.start_bound_ns
-    last_ns = policy.healthy_deadline_ns + start_bound_ns + min(batches, 2) * policy.monitor_ns
+    last_at_ns = policy.healthy_deadline_ns + start_bound_ns + min(batches, 2) * policy.monitor_ns
     per_batch_ns = policy.delay_ns + spec.task.run.stop_ns
-    return batches * (SLOT_S + per_batch_ns / SECOND_NS) + last_ns / SECOND_NS
+    return batches * (SLOT_S + per_batch_ns / SECOND_NS) + last_at_ns / SECOND_NS

@@ -142,7 +142,7 @@ async def execute(caller: Caller, task: str, spec: ExecSpec) -> Execution:
 
 async def open_volume_stream(caller: Caller, request: VolumeRequest) -> Execution:
     """Start an operation on a volume's files; see `Volumes`."""
-    return await _open(caller, "Volume", ExecMessage(volume=request))
+    return await _open(caller, "AccessVolume", ExecMessage(volume=request))
 
 
 async def open_job_stream(caller: Caller, method: str, job: TaskJob) -> Execution:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.client.calls import ResourceClient
-from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse, HistoryOf
+from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse, HistoryScope
 
 
 class History(ResourceClient):
@@ -13,7 +13,7 @@ class History(ResourceClient):
 
     async def get(
         self,
-        kind: HistoryOf,
+        kind: HistoryScope,
         *names: str,
         since_s: int = 3600,
         step_s: int = 60,
@@ -39,6 +39,6 @@ class History(ResourceClient):
             InvalidArgument: The range or step is invalid, or there are too many points or names.
         """
         request = GetHistoryRequest(
-            of=kind, names=names, since_s=since_s, step_s=step_s, allow_stale=allow_stale
+            scope=kind, names=names, since_s=since_s, step_s=step_s, allow_stale=allow_stale
         )
         return await self._caller.call("GetHistory", request, GetHistoryResponse)

@@ -7,9 +7,9 @@ from skep.client.errors import InvalidArgument, NotFound, Unavailable
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import (
     AddManagerRequest,
+    ChangeManagersResponse,
     ListManagersRequest,
     ListManagersResponse,
-    ManagersChanged,
     ManagerView,
     RemoveManagerRequest,
     TransferLeadershipRequest,
@@ -102,7 +102,7 @@ class Managers(ResourceClient):
             control_address=control_address,
             raft_address=raft_address,
         )
-        await self._caller.call("AddManager", request, ManagersChanged)
+        await self._caller.call("AddManager", request, ChangeManagersResponse)
         return await self.get(request.node_id)
 
     async def remove(self, ref: str) -> ManagerView:
@@ -123,7 +123,7 @@ class Managers(ResourceClient):
         """
         manager = await self.get(ref)
         request = RemoveManagerRequest(raft_id=manager.raft_id)
-        await self._caller.call("RemoveManager", request, ManagersChanged)
+        await self._caller.call("RemoveManager", request, ChangeManagersResponse)
         return manager
 
     async def transfer_leadership(self, ref: str | None = None) -> ManagerView:
@@ -144,7 +144,7 @@ class Managers(ResourceClient):
         """
         raft_id = None if ref is None else (await self.get(ref)).raft_id
         request = TransferLeadershipRequest(raft_id=raft_id)
-        await self._caller.call("TransferLeadership", request, ManagersChanged)
+        await self._caller.call("TransferLeadership", request, ChangeManagersResponse)
         clock = self._caller.clock
         deadline = clock.now() + self._caller.deadline_s
         while clock.now() < deadline:

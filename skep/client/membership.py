@@ -38,7 +38,7 @@ class Membership(ResourceClient):
             InvalidArgument: The lifetime is too short, or is changed without `rotate`.
             PermissionDenied: The caller is not an admin.
         """
-        request = GetJoinTokenRequest(role=role, rotate=rotate, life_s=lifetime_s)
+        request = GetJoinTokenRequest(role=role, rotate=rotate, lifetime_s=lifetime_s)
         return await self._caller.call(
             "GetJoinToken", request, GetJoinTokenResponse, service=SERVICE
         )

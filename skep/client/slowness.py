@@ -9,7 +9,7 @@ from skep.client.errors import ClientError
 from skep.client.history import History
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.history import GetHistoryResponse, HistoryOf
+from skep.domain.messages.history import GetHistoryResponse, HistoryScope
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.explain.services import Observation
@@ -33,12 +33,12 @@ async def fetch_findings(
     with contextlib.suppress(ClientError):
         since_s, step_s = await _query_range(history, view)
         metrics = ServiceMetrics(
-            service=await history.get(HistoryOf.SERVICES, name, since_s=since_s, step_s=step_s),
-            hosts=await history.get(HistoryOf.HOSTS, name, since_s=since_s, step_s=step_s),
-            recent_hosts=await history.get(HistoryOf.HOSTS, name, since_s=QUARTER_S, step_s=5),
-            tasks=await history.get(HistoryOf.TASKS, *slots, since_s=60, step_s=5),
+            service=await history.get(HistoryScope.SERVICES, name, since_s=since_s, step_s=step_s),
+            hosts=await history.get(HistoryScope.HOSTS, name, since_s=since_s, step_s=step_s),
+            recent_hosts=await history.get(HistoryScope.HOSTS, name, since_s=QUARTER_S, step_s=5),
+            tasks=await history.get(HistoryScope.TASKS, *slots, since_s=60, step_s=5),
             nodes=await history.get(
-                HistoryOf.NODES, *{node.name for node in slots.values()}, since_s=60, step_s=5
+                HistoryScope.NODES, *{node.name for node in slots.values()}, since_s=60, step_s=5
             ),
         )
         return findings(name, metrics, slots)
@@ -47,11 +47,13 @@ async def fetch_findings(
 
 async def _query_range(history: History, view: ServiceView) -> tuple[int, int]:
     """Return the `since_s` and `step_s` of a query that covers the service's latest update."""
-    response = await history.get(HistoryOf.SERVICES, view.service.name, since_s=DAY_S, step_s=900)
-    last_update_s = max(
-        (mark.at_s for mark in response.annotations if mark.what in RELEASES), default=0
+    response = await history.get(
+        HistoryScope.SERVICES, view.service.name, since_s=DAY_S, step_s=900
     )
-    return _range_covering(response.first_s + DAY_S - last_update_s)
+    last_update_s = max(
+        (mark.at_s for mark in response.annotations if mark.kind in RELEASES), default=0
+    )
+    return _range_covering(response.first_at_s + DAY_S - last_update_s)
 
 
 async def fetch_hosts(
@@ -62,7 +64,9 @@ async def fetch_hosts(
     since_s, step_s = _range_covering(age_s)
     if age_s < DAY_S:
         with contextlib.suppress(ClientError):
-            return await history.get(HistoryOf.HOSTS, service.name, since_s=since_s, step_s=step_s)
+            return await history.get(
+                HistoryScope.HOSTS, service.name, since_s=since_s, step_s=step_s
+            )
     return NO_DATA
 
 

@@ -110,7 +110,7 @@ class Configs(ResourceClient):
             request_id=self._caller.ids.new_id(),
             spec=spec,
             stack=stack,
-            is_versioned=versioned,
+            versioned=versioned,
         )
         return await self._caller.call("CreateConfig", request, ConfigView)
 
@@ -195,7 +195,7 @@ class Secrets(ResourceClient):
             request_id=self._caller.ids.new_id(),
             spec=spec,
             stack=stack,
-            is_versioned=versioned,
+            versioned=versioned,
         )
         return await self._caller.call("CreateSecret", request, SecretView)
 
@@ -394,7 +394,7 @@ class Volumes(ResourceClient):
             request_id=self._caller.ids.new_id(),
             ref=ref,
             node=node,
-            accepts_partial=accept_partial,
+            accept_partial=accept_partial,
         )
         return await self._caller.call("RenewVolume", request, VolumeView)
 

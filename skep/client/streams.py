@@ -21,8 +21,8 @@ from skep.domain.messages.control import (
     WatchEvent,
     WatchRequest,
 )
-from skep.domain.messages.logs import LogEvent, LogsRequest
-from skep.domain.messages.managers import BackupPart, BackupRequest
+from skep.domain.messages.logs import LogEvent, ReadLogsRequest
+from skep.domain.messages.managers import BackupChunk, BackupClusterRequest
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.runtime.backoff import next_delay
 
@@ -124,13 +124,13 @@ async def watch(
     cursor = Cursor(from_version)
     delay_s = 0.0
     while True:
-        request = WatchRequest(from_version=cursor.resume(), kinds=kinds, is_batched=True)
+        request = WatchRequest(from_version=cursor.resume(), kinds=kinds, batch_events=True)
         try:
             async with aclosing(stream(caller, "Watch", request, WatchEvent)) as events:
                 async for batch in events:
                     delay_s = 0.0
                     await caller.refresh_addresses()
-                    for event in (replace(batch, more=()), *batch.more):
+                    for event in (replace(batch, batch=()), *batch.batch):
                         if cursor.advance(event):
                             yield event
         except Interrupted:
@@ -176,14 +176,14 @@ class StreamRetry:
         self._delay_s = next_delay(self._delay_s, DELAY_LIMIT_S, minimum=FIRST_DELAY_S)
 
 
-async def logs(caller: Caller, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
+async def logs(caller: Caller, request: ReadLogsRequest) -> AsyncGenerator[LogEvent, None]:
     """Yield log events, resuming after interruptions; see `Cluster.logs`."""
     positions: dict[str, str] = {}
     retry = StreamRetry(caller)
     while True:
         request = replace(request, positions=pairs(positions))
         try:
-            async with aclosing(stream(caller, "Logs", request, LogEvent)) as events:
+            async with aclosing(stream(caller, "ReadLogs", request, LogEvent)) as events:
                 async for event in events:
                     retry.reset()
                     if event.task_id is not None and event.position:
@@ -200,7 +200,9 @@ async def backup(caller: Caller, passphrase: str) -> AsyncGenerator[bytes, None]
     salt = caller.ids.new_id().encode() if passphrase else b""
     writer = BackupWriter(passphrase=passphrase, salt=salt)
     try:
-        async with aclosing(stream(caller, "Backup", BackupRequest(), BackupPart)) as parts:
+        async with aclosing(
+            stream(caller, "BackupCluster", BackupClusterRequest(), BackupChunk)
+        ) as parts:
             async for part in parts:
                 yield writer.add(part)
     except Interrupted as error:

@@ -8,8 +8,8 @@ from skep.domain.rows.users import (
     CreateLoginLinkRequest,
     CreateUserRequest,
     GetPermissionsRequest,
-    ListAuditRequest,
-    ListAuditResponse,
+    ListAuditEntriesRequest,
+    ListAuditEntriesResponse,
     ListUsersRequest,
     ListUsersResponse,
     LoginLink,
@@ -23,7 +23,7 @@ from skep.domain.rows.users import (
     UserRole,
 )
 
-SERVICE = "skep.v1.People"
+SERVICE = "skep.v1.Users"
 
 
 class Users(ResourceClient):
@@ -180,11 +180,11 @@ class Users(ResourceClient):
             NotFound: The service does not exist.
         """
         request = GetPermissionsRequest(service=service, stack=stack)
-        return await self._caller.call("GetRights", request, Permissions, service=SERVICE)
+        return await self._caller.call("GetPermissions", request, Permissions, service=SERVICE)
 
     async def audit(
         self, *, after: int = 0, limit: int = 0, allow_stale: bool = False
-    ) -> ListAuditResponse:
+    ) -> ListAuditEntriesResponse:
         """Read the audit log.
 
         Args:
@@ -200,8 +200,10 @@ class Users(ResourceClient):
         Raises:
             PermissionDenied: The caller is not an admin.
         """
-        request = ListAuditRequest(after=after, limit=limit, allow_stale=allow_stale)
-        return await self._caller.call("ListAudit", request, ListAuditResponse, service=SERVICE)
+        request = ListAuditEntriesRequest(after=after, limit=limit, allow_stale=allow_stale)
+        return await self._caller.call(
+            "ListAuditEntries", request, ListAuditEntriesResponse, service=SERVICE
+        )
 
     async def create_login_link(self) -> LoginLink:
         """Create a link that logs a browser in to the web UI as the caller.
@@ -213,4 +215,4 @@ class Users(ResourceClient):
             PermissionDenied: The caller has no cluster certificate.
         """
         request = CreateLoginLinkRequest()
-        return await self._caller.call("CreatePageLink", request, LoginLink, service=SERVICE)
+        return await self._caller.call("CreateLoginLink", request, LoginLink, service=SERVICE)

@@ -59,7 +59,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     """Directory of the identity to authenticate with, if known."""
     cluster: str = LOCAL
     context: str | None = None
-    source: str = msgspec.field(default="", name="why")
+    source: str = ""
     """The origin of the selection, such as "--context"."""
 
 

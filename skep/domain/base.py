@@ -35,7 +35,6 @@ MAX_TIME_NS = 2**63 - 1
 _DECODER_LOCK = threading.Lock()
 
 S = TypeVar("S", bound="Struct")
-T = TypeVar("T", bound=type)
 
 
 class Struct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -66,33 +65,6 @@ class Struct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
                         msgspec.structs.force_setattr(self, name, pairs(found))
 
             cls.__post_init__ = normalize_pairs  # type: ignore[attr-defined]
-
-
-_WIRE_NAMES: dict[type, str] = {}
-
-
-def wire_name(name: str) -> Callable[[T], T]:
-    """Class decorator that sets the name of a message or enum in the gRPC API.
-
-    Use it to rename a class without changing the API. The equivalent for a field is
-    `msgspec.field(name=...)`, and for a member of a tagged union it is `tag=...`.
-    """
-
-    def register(kind: T) -> T:
-        _WIRE_NAMES[kind] = name
-        return kind
-
-    return register
-
-
-def get_wire_name(kind: type) -> str:
-    """Return the name of a class in the gRPC API. Subclasses do not inherit it."""
-    return _WIRE_NAMES.get(kind, kind.__name__)
-
-
-def get_wire_fields(struct: msgspec.Struct | type[msgspec.Struct]) -> Iterable[tuple[str, str]]:
-    """Return the attribute name and the encoded name of each field of a struct."""
-    return zip(struct.__struct_fields__, struct.__struct_encode_fields__, strict=True)
 
 
 def pairs(items: Mapping[str, str] | Iterable[tuple[str, str]]) -> Pairs:

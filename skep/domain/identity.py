@@ -92,9 +92,9 @@ class IssuedIdentity(Struct, frozen=True, kw_only=True):
     """The PEM certificates that the CA issues to a node or a user."""
 
     uri: str
-    starts_at_ns: int = msgspec.field(name="begins_ns")
+    starts_at_ns: int
     """Wall time at which `certificate` becomes valid: one hour before it was issued."""
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    expires_at_ns: int
     """Wall time at which `certificate` expires."""
     authority_serial: int = 1
     """`Authority.serial` at the time of issue."""
@@ -120,7 +120,7 @@ class Caller(Struct, frozen=True, kw_only=True):
     identity: Identity
     serial: str
     """Serial number of the certificate, in hexadecimal."""
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    expires_at_ns: int
     """Wall time at which the certificate expires."""
     key: str = ""
     """SHA-256 of the public key, if known."""

@@ -43,7 +43,7 @@ def select_services(stack: StackSpec, names: Iterable[str], *, no_deps: bool = F
         stack,
         services=services,
         networks=tuple(network for network in stack.networks if network.name in networks),
-        replicas_kept=tuple(name for name in stack.replicas_kept if name in selected),
+        preserve_replicas=tuple(name for name in stack.preserve_replicas if name in selected),
         dependencies=tuple(item for item in stack.dependencies if item.service in selected),
     )
 
@@ -68,12 +68,15 @@ def merge_services(current: StackSpec, part: StackSpec, existing: Iterable[str])
         *(item for item in current.dependencies if item.service not in new),
         *part.dependencies,
     )
-    kept = {*part.replicas_kept, *(name for name in current.replicas_kept if name not in new)}
+    kept = {
+        *part.preserve_replicas,
+        *(name for name in current.preserve_replicas if name not in new),
+    }
     return replace(
         part,
         services=tuple(specs.values()),
         networks=tuple(networks.values()),
-        replicas_kept=tuple(name for name in specs if name in kept),
+        preserve_replicas=tuple(name for name in specs if name in kept),
         dependencies=tuple(
             sorted(
                 (item for item in order if item.service in specs and item.on in specs),

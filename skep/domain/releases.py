@@ -70,16 +70,16 @@ def release_identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], boo
 
 
 def with_preserved_fields(
-    new: ServiceSpec, old: ServiceSpec, replicas_kept: Collection[str] = ()
+    new: ServiceSpec, old: ServiceSpec, preserve_replicas: Collection[str] = ()
 ) -> ServiceSpec:
     """Return the new spec with the fields that carry over from the old one.
 
     The higher forced update counter is kept, because lowering it would replace all tasks again. The
-    number of replicas is kept if the service is autoscaled or in `replicas_kept` (see `StackSpec`).
+    number of replicas is kept if the service is autoscaled or in `StackSpec.preserve_replicas`.
     """
     count = max(new.task.force_update, old.task.force_update)
     new = replace(new, task=replace(new.task, force_update=count))
-    is_kept = (new.autoscale is not None or new.name in replicas_kept) and new.mode is old.mode
+    is_kept = (new.autoscale is not None or new.name in preserve_replicas) and new.mode is old.mode
     return with_replicas_of(new, old) if is_kept else new
 
 
@@ -184,9 +184,9 @@ def with_release(stack: StackSpec, current: Iterable[ServiceSpec], new: ServiceS
     specs = {item.name: item for item in current}
     is_scaled = new.name in specs and specs[new.name].replicas != new.replicas
     specs |= {item.name: item for item in (new, *step_jobs(new))}
-    replicas_kept = (
+    preserve_replicas = (
         name
-        for name in stack.replicas_kept
+        for name in stack.preserve_replicas
         if name in specs and (name != new.name or not is_scaled)
     )
     order = (item for item in stack.dependencies if {item.service, item.on} <= specs.keys())
@@ -196,7 +196,7 @@ def with_release(stack: StackSpec, current: Iterable[ServiceSpec], new: ServiceS
         stack,
         services=tuple(services),
         dependencies=tuple(order),
-        replicas_kept=tuple(replicas_kept),
+        preserve_replicas=tuple(preserve_replicas),
         omitted=tuple(sorted(omitted)),
     )
 

@@ -88,7 +88,7 @@ def _is_same_release(first: StackSpec, second: StackSpec) -> bool:
     others = {spec.name: spec for spec in second.services}
     if others.keys() != {spec.name for spec in first.services}:
         return False
-    kept = first.replicas_kept
+    kept = first.preserve_replicas
     return replace(first, services=()) == replace(second, services=()) and all(
         with_preserved_fields(spec, others[spec.name], kept)
         == with_preserved_fields(others[spec.name], others[spec.name], kept)

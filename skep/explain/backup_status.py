@@ -12,7 +12,7 @@ def describe_backup(backup: Backup) -> str:
     """Return the marks of a backup, such as "possibly inconsistent", or "ok"."""
     marks = (
         (f"unavailable ({backup.unavailable_reason})", bool(backup.unavailable_reason)),
-        ("damaged", backup.is_damaged),
+        ("damaged", backup.is_corrupt),
         ("possibly inconsistent", backup.is_possibly_inconsistent),
         ("pinned", backup.is_pinned),
     )
@@ -23,7 +23,7 @@ def describe_series(series: BackupSeries, health: BackupHealth) -> str:
     """Return the state of a series, such as "overdue", or "ok"."""
     states = (
         ("running", series.run is not None),
-        ("damaged", health.is_damaged),
+        ("damaged", health.is_corrupt),
         ("failed", health.is_failed),
         ("overdue", health.is_overdue),
         ("unavailable", health.is_unavailable),

@@ -45,7 +45,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     """The kind of object, or "resync" if events were missed."""
     id: str
     name: str
-    message: str = msgspec.field(name="what")
+    message: str
     """Description of the change."""
     service: str | None = None
     """Name of the affected service, or of the service that owns the object. `node` and `stack` are
@@ -53,7 +53,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     """
     node: str | None = None
     stack: str | None = None
-    is_failure: bool = msgspec.field(default=False, name="is_bad")
+    is_failure: bool = False
     """Whether the event reports a failure."""
 
     @property
@@ -116,11 +116,11 @@ class ClusterSnapshot:
         self._record(row, event.version, is_removed=is_removed)
         if not include_steps and event.action is WatchAction.UPDATE:
             description = "" if isinstance(row, Task) and transitions.is_step(row) else description
-        is_bad = not is_removed and transitions.has_new_failure(old, row)
+        is_failure = not is_removed and transitions.has_new_failure(old, row)
         return (
             None
             if not description
-            else self._build_change(row, event.version, description, is_bad=is_bad)
+            else self._build_change(row, event.version, description, is_failure=is_failure)
         )
 
     def _previous(self, row: AnyRow, version: int) -> AnyRow | None:
@@ -142,7 +142,9 @@ class ClusterSnapshot:
         if current is None or current.version <= version:
             self._rows[row.id] = row
 
-    def _build_change(self, row: AnyRow, version: int, description: str, *, is_bad: bool) -> Change:
+    def _build_change(
+        self, row: AnyRow, version: int, description: str, *, is_failure: bool
+    ) -> Change:
         service, node, stack = self._owners(row)
         return Change(
             version=version,
@@ -154,7 +156,7 @@ class ClusterSnapshot:
             service=service,
             node=node,
             stack=stack,
-            is_failure=is_bad,
+            is_failure=is_failure,
         )
 
     def _owners(self, row: AnyRow) -> tuple[str | None, str | None, str | None]:

@@ -76,14 +76,14 @@ def describe_results(
     lines = []
     for (transport, state), group in groups.items():
         peers = sorted(names.get(result.peer_id, result.peer_id) for result in group)
-        is_heard = all(result.is_heard for result in group)
+        is_received = all(result.is_received for result in group)
         fault = PathFault(
             transport=transport,
             state=state,
             peers=tuple(peers[:NAMED_PEERS_LIMIT]),
             peer_count=len(peers),
             port=Counter(result.port for result in group).most_common(1)[0][0],
-            direction=PathDirection.OUTBOUND if is_heard else PathDirection.UNKNOWN,
+            direction=PathDirection.OUTBOUND if is_received else PathDirection.UNKNOWN,
         )
         lines.append(describe_fault(name, fault))
     return tuple(lines)

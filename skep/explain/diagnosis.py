@@ -19,7 +19,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     applied_version: int | None = None
     problems: tuple[str, ...] = ()
     differences: tuple[str, ...] = ()
-    facts: tuple[str, ...] = ()
+    details: tuple[str, ...] = ()
     silent: str = ""
     paths: tuple[str, ...] = ()
     """Descriptions of the node's failed data paths."""
@@ -34,7 +34,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     version: int
-    is_healthy: bool = msgspec.field(name="is_well")
+    is_healthy: bool
     nodes: tuple[NodeReport, ...]
     differences: tuple[str, ...]
 
@@ -54,7 +54,7 @@ def build_report(
             applied_version=entry.applied_version,
             problems=entry.problems,
             differences=entry.differences,
-            facts=entry.details,
+            details=entry.details,
             paths=entry.paths.problems,
             warnings=entry.warnings,
         )

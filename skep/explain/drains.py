@@ -27,12 +27,12 @@ def jobs_text(node: Node, tasks: Iterable[Task]) -> str:
     `tasks` can include tasks on other nodes.
     """
     names = [task.name for task in tasks if task.node_id == node.id and task.is_active_job_task]
-    if not names or node.jobs_end_ns is None:
+    if not names or node.jobs_end_at_ns is None:
         return ""
     more = ", ..." if len(names) > NAMED_LIMIT else ""
     listed_names = ", ".join(names[:NAMED_LIMIT])
     return printable(
-        f"waiting for jobs until {format_time(node.jobs_end_ns)}: {listed_names}{more}"
+        f"waiting for jobs until {format_time(node.jobs_end_at_ns)}: {listed_names}{more}"
     )
 
 

@@ -47,7 +47,7 @@ def find_failing_requests(
     released_s = releases[-1].at_s if releases else 0
     results = []
     for series in (series for series in recent.series if series.measure == "errors"):
-        end_s = recent.first_s + len(series.points) * recent.step_s
+        end_s = recent.first_at_s + len(series.points) * recent.step_s
         for period_s in PERIODS_S:
             # The first sample after a release also covers the revision that it replaced.
             start_s = max(end_s - period_s, released_s + recent.step_s)
@@ -55,7 +55,7 @@ def find_failing_requests(
                 break
         if now.errors < MIN_ERRORS or now.ratio < MIN_ERROR_RATIO:
             continue
-        history = recent if released_s - PERIODS_S[0] >= recent.first_s else longer
+        history = recent if released_s - PERIODS_S[0] >= recent.first_at_s else longer
         origin = _describe_origin(history, series.name, releases, now.ratio)
         message = (
             f"{now.ratio:.0%} of requests are failing ({now.errors} errors in the last "
@@ -72,7 +72,7 @@ def _describe_origin(
     history: GetHistoryResponse, host: str, releases: list[Annotation], ratio: float
 ) -> str:
     """Return the end of a sentence that blames the latest release, or "" if it is not the cause."""
-    if not releases or releases[-1].what != "release":
+    if not releases or releases[-1].kind != "release":
         return ""
     *earlier, release = releases
     start_s = earlier[-1].at_s + history.step_s if earlier else 0
@@ -93,7 +93,7 @@ def _count(history: GetHistoryResponse, host: str, start_s: int, end_s: float) -
             for series in history.series
             if (series.name, series.measure) == (host, measure)
             for index, rate in enumerate(series.points)
-            if start_s <= history.first_s + index * history.step_s < end_s
+            if start_s <= history.first_at_s + index * history.step_s < end_s
         )
         return round(sum(filter(math.isfinite, rates)) * history.step_s)
 

@@ -28,7 +28,7 @@ def progress_text(view: ServiceView) -> str:
         return f"{view.service.name}: {state_text(run)}"
     detail = f" ({'; '.join(state.problems(view))})" if view.problems else ""
     return (
-        f"{view.service.name} run {run.number}: {view.completed} of {run.wanted} completed, "
+        f"{view.service.name} run {run.number}: {view.completed} of {run.desired} completed, "
         f"{view.running} running{detail}"
     )
 
@@ -44,12 +44,12 @@ def next_text(service: Service) -> str:
         return "stopped"
     if job.is_paused:
         return "schedule is paused"
-    return f"next run {format_time(job.next_ns)}" if job.next_ns else "no run is scheduled"
+    return f"next run {format_time(job.next_at_ns)}" if job.next_at_ns else "no run is scheduled"
 
 
 def state_text(run: Run) -> str:
     """Describe the state of a run, including the reason."""
-    counts = f", {run.completed} of {run.wanted} completed" if run.wanted != 1 else ""
+    counts = f", {run.completed} of {run.desired} completed" if run.desired != 1 else ""
     detail = f": {run.message}" if run.message else ""
     return f"run {run.number} {run.status}{counts if not run.is_active else ''}{detail}"
 
@@ -57,9 +57,9 @@ def state_text(run: Run) -> str:
 def schedule_text(entry: Run | Gap) -> str:
     """Format the scheduled time of a run, or the time range of missed runs."""
     if isinstance(entry, Run):
-        return "manual" if entry.planned_ns is None else format_time(entry.planned_ns)
-    first, last = format_time(entry.first_ns), format_time(entry.last_ns)
-    return first if entry.first_ns == entry.last_ns else f"{first} to {last}"
+        return "manual" if entry.planned_at_ns is None else format_time(entry.planned_at_ns)
+    first, last = format_time(entry.first_at_ns), format_time(entry.last_at_ns)
+    return first if entry.first_at_ns == entry.last_at_ns else f"{first} to {last}"
 
 
 def diagnose(inputs: DiagnosisInput) -> Diagnosis:
@@ -91,12 +91,14 @@ def _run_text(inputs: DiagnosisInput, run: Run) -> str:
     if run.is_active and run.is_waiting:
         return state_text(run)
     if run.is_active:
-        counts = f"{inputs.view.completed} of {run.wanted} completed, {inputs.view.running} running"
+        counts = (
+            f"{inputs.view.completed} of {run.desired} completed, {inputs.view.running} running"
+        )
         return (
             f"run {run.number} has been running for "
-            f"{format_duration(inputs.now_ns - run.started_ns)}, {counts}"
+            f"{format_duration(inputs.now_ns - run.started_at_ns)}, {counts}"
         )
-    elapsed = format_duration(inputs.now_ns - (run.ended_ns or run.started_ns))
+    elapsed = format_duration(inputs.now_ns - (run.finished_at_ns or run.started_at_ns))
     return f"{state_text(run)}, {elapsed} ago"
 
 
@@ -112,7 +114,7 @@ def _blocking_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
         ]
         ids = " ".join(short_id(task.id) for task in run_tasks if task.is_wanted and task.node_id)
         message = (
-            f"has been running for {format_duration(inputs.now_ns - run.started_ns)}; the next "
+            f"has been running for {format_duration(inputs.now_ns - run.started_at_ns)}; the next "
             "run starts when it finishes, because runs of this job must not overlap"
         )
         advice = "to abort it: " + restart_command(ids, detach=True) if ids else ""

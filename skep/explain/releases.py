@@ -106,7 +106,7 @@ def find_error_regression(
 
     `hosts` has the series of the service's hostnames.
     """
-    index = (release.created_at_ns // SECOND_NS - hosts.first_s) // hosts.step_s
+    index = (release.created_at_ns // SECOND_NS - hosts.first_at_s) // hosts.step_s
     if index <= 0:
         return None
 

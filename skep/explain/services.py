@@ -50,9 +50,9 @@ class Observation:
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """A problem or a contributing condition."""
 
-    subject: str = msgspec.field(name="about")
+    subject: str
     """The subject, such as a slot, a node, or "update"."""
-    message: str = msgspec.field(name="what")
+    message: str
     """Description of the problem."""
     advice: str = ""
     """The suggested fix, if any."""
@@ -66,7 +66,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     service: str
-    is_healthy: bool = msgspec.field(name="is_well")
+    is_healthy: bool
     summary: str
     findings: tuple[Finding, ...] = ()
     autoscaling: tuple[str, ...] = ()

@@ -186,10 +186,9 @@ def _diagnose_running(
             + describe_replacement(task, now_ns),
             "check the logs: " + logs_command(service.name),
         )
-    if node.availability is Availability.DRAIN and task.is_active_job_task and node.jobs_end_ns:
-        message = (
-            f"node {node.name} is drained; the task may run until {format_time(node.jobs_end_ns)}"
-        )
+    if node.availability is Availability.DRAIN and task.is_active_job_task and node.jobs_end_at_ns:
+        deadline = format_time(node.jobs_end_at_ns)
+        message = f"node {node.name} is drained; the task may run until {deadline}"
         return message, drains.stop_jobs_advice(node)
     if node.availability is Availability.DRAIN and not survives_drain(service.spec):
         if service.budget_wait:
@@ -372,11 +371,11 @@ def _with_failure_count(
     # Old tasks are pruned from the history, but `attempt` counts all of them.
     last = history[-1]
     count = max(len(failed), last.attempt + (1 if last.is_terminal else 0))
-    first_ns = failed[0].finished_at_ns or failed[0].status.since_ns
+    first_at_ns = failed[0].finished_at_ns or failed[0].status.since_ns
     failures = f"failed {times(count)}"
     if len(failed) > 1:
         recent = "" if len(failed) == count else f", the last {len(failed)}"
-        failures += f"{recent} within {format_duration(now_ns - first_ns)}"
+        failures += f"{recent} within {format_duration(now_ns - first_at_ns)}"
     exit_reason, cause = _exit_reason(failed[-1]), failed[-1].status.cause
     # Detach for jobs, because the command would otherwise wait for a run that can take hours.
     restart = restart_command(service.name, detach=service.spec.mode.is_job)

@@ -27,7 +27,7 @@ MIN_INCREASE: Mapping[str, float] = {"p99": 0.05, "cpu": 0.25}
 # Fraction of time that a task must be throttled before it is reported.
 THROTTLE_THRESHOLD = 0.2
 BUSY_THRESHOLD = 0.9
-NO_DATA = GetHistoryResponse(first_s=0, step_s=1)
+NO_DATA = GetHistoryResponse(first_at_s=0, step_s=1)
 
 
 class ServiceMetrics(NamedTuple):
@@ -47,7 +47,7 @@ def findings(name: str, metrics: ServiceMetrics, nodes: Mapping[str, Node]) -> l
     not reported, because they would distract from the cause.
     """
     marks = metrics.service.annotations
-    releases = [mark for mark in marks if mark.what in RELEASES and mark.service == name]
+    releases = [mark for mark in marks if mark.kind in RELEASES and mark.service == name]
     failing = find_failing_requests(name, releases, metrics.recent_hosts, metrics.hosts)
     observations: list[Observation | None] = [
         *(item.finding for item in failing),
@@ -77,14 +77,15 @@ def _find_regression(
     """Return a finding if a metric rose after the service's latest update."""
     if curve.measure not in MIN_INCREASE:
         return None
-    releases = [mark for mark in marks if mark.what in RELEASES and mark.service == name]
+    releases = [mark for mark in marks if mark.kind in RELEASES and mark.service == name]
     if not releases:
         return None
     last = releases[-1]
     # Skip the step in which the update started, because it covers both revisions.
-    index = (last.at_s - response.first_s) // response.step_s
+    index = (last.at_s - response.first_at_s) // response.step_s
     start = max(
-        ((mark.at_s - response.first_s) // response.step_s + 1 for mark in releases[:-1]), default=0
+        ((mark.at_s - response.first_at_s) // response.step_s + 1 for mark in releases[:-1]),
+        default=0,
     )
     before = _without_gaps(curve.points[max(0, start) : max(0, index)])
     after = _without_gaps(curve.points[max(0, index + 1) :])

@@ -21,7 +21,7 @@ class StackDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """The diagnosis of a stack."""
 
     stack: str
-    is_healthy: bool = msgspec.field(name="is_well")
+    is_healthy: bool
     summary: str
     findings: tuple[Finding, ...] = ()
     """Findings about the stack's update and about services that are waiting for other services."""

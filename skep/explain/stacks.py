@@ -76,8 +76,8 @@ def status_line(view: StackView) -> tuple[str, str]:
             return severity, with_reason(title, "; ".join(warning_lines(view)))
         case StackStatus.CONVERGING:
             service_severity, title, _ = state.describe_service(_worst_cause(view))
-            is_bad = view.verdict is StackVerdict.FAILED or state.is_failing(_worst_cause(view))
-            return "bad" if is_bad else service_severity or severity, with_reason(
+            is_failure = view.verdict is StackVerdict.FAILED or state.is_failing(_worst_cause(view))
+            return "bad" if is_failure else service_severity or severity, with_reason(
                 title, _cause_text(view)
             )
         case StackStatus.ROLLED_BACK if update is not None and is_automatic_rollback(update):

@@ -254,8 +254,8 @@ def describe_network(old: Network | None, new: Network) -> list[str]:
         phrases.append(f"subnet {new.subnet}, VXLAN ID {new.vni}")
     elif old is None:
         phrases.append("waiting for subnet allocation")
-    elif new.more_subnets != old.more_subnets:
-        phrases.append(f"subnet {new.more_subnets[-1]} added")
+    elif new.extra_subnets != old.extra_subnets:
+        phrases.append(f"subnet {new.extra_subnets[-1]} added")
     if new.message and (old is None or old.message != new.message):
         phrases.append(new.message)
     if old is not None and old.spec.labels != new.spec.labels:

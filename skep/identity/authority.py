@@ -51,41 +51,43 @@ def with_new_root(ca: Authority, wall_ns: int, ids: Ids) -> Authority:
         cross_signed=certificates.cross_sign(_root(ca), root.certificate),
         serial=ca.serial + 1,
         worker_join=_join_key(
-            cluster_id, root, Role.WORKER, Lifetime(wall_ns, ca.worker_join.life_s), ids
+            cluster_id, root, Role.WORKER, Lifetime(wall_ns, ca.worker_join.lifetime_s), ids
         ),
         manager_join=_join_key(
-            cluster_id, root, Role.MANAGER, Lifetime(wall_ns, ca.manager_join.life_s), ids
+            cluster_id, root, Role.MANAGER, Lifetime(wall_ns, ca.manager_join.lifetime_s), ids
         ),
     )
 
 
 def issue(
-    ca: Authority, public: bytes, identity: Identity, wall_ns: int, life_s: float | None = None
+    ca: Authority, public: bytes, identity: Identity, wall_ns: int, lifetime_s: float | None = None
 ) -> IssuedIdentity:
     """Issue an identity for a PEM public key.
 
-    Unless `life_s` is given, node certificates get the lifetime configured in the CA, and user
+    Unless `lifetime_s` is given, node certificates get the lifetime configured in the CA, and user
     certificates are valid for a year.
 
     Raises:
         Rejected: The public key is invalid.
     """
-    if life_s is None:
-        life_s = ca.node_life_s if identity.role.is_node else certificates.USER_LIFE_S
-    issued = certificates.issue(_root(ca), ca.roots, public, identity, Lifetime(wall_ns, life_s))
+    if lifetime_s is None:
+        lifetime_s = ca.node_life_s if identity.role.is_node else certificates.USER_LIFE_S
+    issued = certificates.issue(
+        _root(ca), ca.roots, public, identity, Lifetime(wall_ns, lifetime_s)
+    )
     certificate = issued.certificate + ca.cross_signed
     return replace(issued, certificate=certificate, authority_serial=ca.serial)
 
 
 def issue_server(
-    ca: Authority, public: bytes, hosts: Iterable[str], wall_ns: int, life_s: float
+    ca: Authority, public: bytes, hosts: Iterable[str], wall_ns: int, lifetime_s: float
 ) -> bytes:
     """Issue a PEM certificate chain for a server that external clients reach at `hosts`.
 
     Raises:
         Rejected: The public key is invalid.
     """
-    lifetime = Lifetime(wall_ns, life_s)
+    lifetime = Lifetime(wall_ns, lifetime_s)
     return certificates.sign_server(_root(ca), public, hosts, lifetime) + ca.cross_signed
 
 
@@ -107,11 +109,11 @@ def _join_key(
 ) -> JoinKey:
     key = certificates.new_key()
     identity = Identity(cluster_id=cluster_id, role=_JOIN_ROLES[role], name=ids.new_id())
-    cert_lifetime = lifetime._replace(life_s=lifetime.life_s or certificates.ROOT_LIFE_S)
+    cert_lifetime = lifetime._replace(lifetime_s=lifetime.lifetime_s or certificates.ROOT_LIFE_S)
     certificate = certificates.sign(root, certificates.public_key(key), identity, cert_lifetime)
     return JoinKey(
         id=identity.name,
         secret=certificates.secret_of(key),
         certificate=certificate,
-        life_s=int(lifetime.life_s),
+        lifetime_s=int(lifetime.lifetime_s),
     )

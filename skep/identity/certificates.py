@@ -48,19 +48,19 @@ class KeyPair(NamedTuple):
 
 
 class Lifetime(NamedTuple):
-    """A certificate validity period, from one hour before `wall_ns` until `life_s` seconds after
-    it.
+    """A certificate validity period, from one hour before `wall_ns` until `lifetime_s` seconds
+    after it.
     """
 
     wall_ns: int
-    life_s: float
+    lifetime_s: float
 
     def bounds(self) -> tuple[datetime.datetime, datetime.datetime]:
         """Return the start and end of the validity period."""
         start = datetime.datetime.fromtimestamp(self.wall_ns / SECOND_NS, datetime.UTC)
         return (
             start - datetime.timedelta(seconds=BACKDATING_S),
-            start + datetime.timedelta(seconds=self.life_s),
+            start + datetime.timedelta(seconds=self.lifetime_s),
         )
 
 
@@ -99,14 +99,14 @@ def key_digest(public: bytes) -> str:
     return hashlib.sha256(der).hexdigest()
 
 
-def new_root(cluster_id: ClusterId, wall_ns: int, life_s: float = ROOT_LIFE_S) -> KeyPair:
+def new_root(cluster_id: ClusterId, wall_ns: int, lifetime_s: float = ROOT_LIFE_S) -> KeyPair:
     """Generate a self-signed root certificate and its key."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"skep {cluster_id}")])
-    dates = (EPOCH, Lifetime(wall_ns, life_s).bounds()[1])
+    dates = (EPOCH, Lifetime(wall_ns, lifetime_s).bounds()[1])
     builder = _builder(name, key.public_key(), dates, is_ca=True)
     builder = builder.issuer_name(name)
     return KeyPair(_pem(builder.sign(key, _sha256())), _private_pem(key))

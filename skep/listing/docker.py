@@ -88,7 +88,7 @@ def job_status(job: JobStatus) -> dict[str, Any]:
     if not job.runs:
         return {"JobIteration": {}}
     run = job.runs[-1]
-    return {"JobIteration": {"Index": run.number}, "LastExecution": timestamp(run.started_ns)}
+    return {"JobIteration": {"Index": run.number}, "LastExecution": timestamp(run.started_at_ns)}
 
 
 def network_summary(

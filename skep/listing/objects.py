@@ -21,7 +21,7 @@ def to_json_value(obj: Any) -> Any:
         fields = {}
         for field in msgspec.structs.fields(obj):
             value = getattr(obj, field.name)
-            fields[field.encode_name] = dict(value) if field.type == Pairs else to_json_value(value)
+            fields[field.name] = dict(value) if field.type == Pairs else to_json_value(value)
         return fields | ({"name": obj.name} if isinstance(obj, Task) else {})
     if isinstance(obj, enum.Enum):
         return obj.value

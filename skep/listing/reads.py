@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from skep.client import Cluster, NotFound, PermissionDenied
-from skep.domain.messages.tables import ShowRequest
+from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Task
 from skep.explain import datapaths
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
@@ -18,10 +18,10 @@ from skep.listing.fields import listing
 from skep.listing.objects import to_json_value
 from skep.listing.rows import Listing
 
-Read = Callable[[Cluster, ShowRequest], Awaitable[Any]]
+Read = Callable[[Cluster, GetTableRequest], Awaitable[Any]]
 
 
-def _filters(request: ShowRequest) -> filters.Filters:
+def _filters(request: GetTableRequest) -> filters.Filters:
     by_key: dict[str, list[str]] = {}
     for expression in request.filters:
         key, _, value = expression.partition("=")
@@ -29,18 +29,18 @@ def _filters(request: ShowRequest) -> filters.Filters:
     return by_key
 
 
-async def _services(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _services(cluster: Cluster, request: GetTableRequest) -> Listing:
     views = await cluster.services.list(allow_stale=request.allow_stale)
     return listing(filters.services(views, _filters(request)), services.FIELDS)
 
 
-async def _stack_services(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _stack_services(cluster: Cluster, request: GetTableRequest) -> Listing:
     (stack,) = request.refs
     views = await cluster.services.list(stack=stack)
     return listing(filters.services(views, _filters(request)), services.FIELDS)
 
 
-async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
     all_nodes = await cluster.nodes.list(allow_stale=request.allow_stale)
     matching = filters.nodes(all_nodes, _filters(request))
     notes = [
@@ -49,12 +49,12 @@ async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
         if node.description.disk_alert
     ]
     for node in matching:
-        if node.jobs_end_ns is not None:
+        if node.jobs_end_at_ns is not None:
             from skep.explain import drains
 
             if text := drains.jobs_text(node, await cluster.tasks.list(node=node.id)):
                 notes.append(f"{node.name} {text}; {drains.stop_jobs_advice(node).render()}")
-    outdated = await _outdated(cluster) if request.has_certificates else None
+    outdated = await _outdated(cluster) if request.include_certificates else None
     managers = await cluster.managers.snapshot()
     warnings = [nodes.duplicate_warning(node) for node in matching if node.duplicates]
     paths = [
@@ -81,7 +81,7 @@ async def _outdated(cluster: Cluster) -> Collection[str] | None:
         return None
 
 
-async def _tasks_of_services(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _tasks_of_services(cluster: Cluster, request: GetTableRequest) -> Listing:
     service_tasks: list[Task] = []
     for ref in request.refs:
         view = await cluster.services.get(ref, allow_stale=request.allow_stale)
@@ -91,7 +91,7 @@ async def _tasks_of_services(cluster: Cluster, request: ShowRequest) -> Listing:
     return await _tasks(cluster, service_tasks, request)
 
 
-async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _tasks_anywhere(cluster: Cluster, request: GetTableRequest) -> Listing:
     """List all tasks of the given services and stacks.
 
     With no references, list all tasks in the cluster that should be running.
@@ -115,7 +115,7 @@ async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
     return await _tasks(cluster, [*by_id.values()], request)
 
 
-async def _tasks_of_nodes(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _tasks_of_nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
     node_tasks: list[Task] = []
     for ref in request.refs:
         node = await cluster.nodes.get(ref)
@@ -123,12 +123,12 @@ async def _tasks_of_nodes(cluster: Cluster, request: ShowRequest) -> Listing:
     return await _tasks(cluster, node_tasks, request)
 
 
-async def _tasks_of_stack(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _tasks_of_stack(cluster: Cluster, request: GetTableRequest) -> Listing:
     (stack,) = request.refs
     return await _tasks(cluster, await cluster.tasks.list(stack=stack, all=True), request)
 
 
-async def _tasks(cluster: Cluster, candidates: Sequence[Task], request: ShowRequest) -> Listing:
+async def _tasks(cluster: Cluster, candidates: Sequence[Task], request: GetTableRequest) -> Listing:
     allow_stale = request.allow_stale
     matching = await filters.tasks(cluster, candidates, _filters(request), allow_stale=allow_stale)
     return await tasks.build_listing(
@@ -136,32 +136,32 @@ async def _tasks(cluster: Cluster, candidates: Sequence[Task], request: ShowRequ
     )
 
 
-async def _inspect_services(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_services(cluster: Cluster, request: GetTableRequest) -> list[Any]:
     """Return each service in both Docker's format and Skep's."""
     views = [await cluster.services.get(ref) for ref in request.refs]
     return [(inspect_service(view), to_json_value(view)) for view in views]
 
 
-async def _inspect_nodes(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_nodes(cluster: Cluster, request: GetTableRequest) -> list[Any]:
     return [(None, to_json_value(await cluster.nodes.get(ref))) for ref in request.refs]
 
 
-async def _stacks(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _stacks(cluster: Cluster, request: GetTableRequest) -> Listing:
     overview = await cluster.stacks.overview(allow_stale=request.allow_stale)
     return listing(overview.stacks, stacks.FIELDS, key="name")
 
 
-async def _networks(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _networks(cluster: Cluster, request: GetTableRequest) -> Listing:
     views = await filters.networks(cluster, _filters(request), allow_stale=request.allow_stale)
     return listing(views, networks.FIELDS)
 
 
-async def _inspect_networks(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_networks(cluster: Cluster, request: GetTableRequest) -> list[Any]:
     views = [await cluster.networks.get(ref) for ref in request.refs]
     return [(inspect_network(view), to_json_value(view)) for view in views]
 
 
-async def _configs(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _configs(cluster: Cluster, request: GetTableRequest) -> Listing:
     requested, allow_stale = _filters(request), request.allow_stale
     views = await filters.read_per_stack(
         requested, lambda stack: cluster.configs.list(stack=stack, allow_stale=allow_stale)
@@ -169,7 +169,7 @@ async def _configs(cluster: Cluster, request: ShowRequest) -> Listing:
     return listing(filters.files(map(files.without_data, views), requested), files.FIELDS)
 
 
-async def _secrets(cluster: Cluster, request: ShowRequest) -> Listing:
+async def _secrets(cluster: Cluster, request: GetTableRequest) -> Listing:
     requested, allow_stale = _filters(request), request.allow_stale
     views = await filters.read_per_stack(
         requested, lambda stack: cluster.secrets.list(stack=stack, allow_stale=allow_stale)
@@ -177,17 +177,17 @@ async def _secrets(cluster: Cluster, request: ShowRequest) -> Listing:
     return listing(filters.files(views, requested), files.SECRET_FIELDS)
 
 
-async def _inspect_configs(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_configs(cluster: Cluster, request: GetTableRequest) -> list[Any]:
     views = [await cluster.configs.get(ref) for ref in request.refs]
     return [(inspect_config(view), to_json_value(view)) for view in views]
 
 
-async def _inspect_secrets(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_secrets(cluster: Cluster, request: GetTableRequest) -> list[Any]:
     views = [await cluster.secrets.get(ref) for ref in request.refs]
     return [(inspect_secret(view), to_json_value(view)) for view in views]
 
 
-async def _names(cluster: Cluster, request: ShowRequest) -> list[str]:
+async def _names(cluster: Cluster, request: GetTableRequest) -> list[str]:
     from skep.listing.names import names
 
     (kind, *refs) = request.refs

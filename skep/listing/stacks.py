@@ -28,7 +28,7 @@ FIELDS: Fields[StackView] = (
         severity=lambda view: status_line(view)[0],
     ),
     Field("expires", "EXPIRES", lambda view: to_seconds(view.stack.expires_at_ns), _time_left),
-    Field("is_well", "", lambda view: view.status is StackStatus.CONVERGED),
+    Field("is_healthy", "", lambda view: view.status is StackStatus.CONVERGED),
     Field("verdict", "", lambda view: view.verdict.value),
     Field("warnings", "", warning_lines),
     # Docker has this column because it once supported Kubernetes as well.

@@ -8,13 +8,13 @@ import time
 
 from skep.api import codec
 from skep.discovery.layout import NETPROXY, Layout
-from skep.domain.messages.attach import EXIT_REASON_FILE, StatusRequest, StatusResponse
+from skep.domain.messages.attach import EXIT_REASON_FILE, GetStatusRequest, GetStatusResponse
 from skep.domain.rows.datapaths import CheckPathsRequest, PathCheck, PathState
 from skep.errors import CallError, ErrorKind, OperationError, Rejected
 from skep.netproxy.adapters.options import parse_options
 from skep.rpc.transport import GrpcTransport
 
-STATUS, CHECK_PATHS = "skep.v1.Attach/Status", "skep.v1.Attach/CheckPaths"
+STATUS, CHECK_PATHS = "skep.v1.Netproxy/GetStatus", "skep.v1.Netproxy/CheckPaths"
 # netproxy starts in about a second, but can take much longer on a busy machine.
 DEADLINE_S = 60.0
 # systemd restarts netproxy after a second, which is enough to recover from a transient failure.
@@ -100,11 +100,13 @@ async def _wait(paths: Layout, until_started: bool) -> tuple[str, ...]:
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _query(paths: Layout) -> StatusResponse | None:
+async def _query(paths: Layout) -> GetStatusResponse | None:
     channel = GrpcTransport().channel(paths.attach)
     try:
-        data = await channel.call(STATUS, codec.encode(StatusRequest()), deadline_s=CALL_DEADLINE_S)
-        return codec.decode(StatusResponse, data)
+        data = await channel.call(
+            STATUS, codec.encode(GetStatusRequest()), deadline_s=CALL_DEADLINE_S
+        )
+        return codec.decode(GetStatusResponse, data)
     except CallError:
         return None
     finally:

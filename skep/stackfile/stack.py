@@ -335,7 +335,9 @@ def _build_stack(
         name=context.stack_name,
         services=specs,
         networks=networks,
-        replicas_kept=tuple(item.spec.name for item in services if not item.has_explicit_replicas),
+        preserve_replicas=tuple(
+            item.spec.name for item in services if not item.has_explicit_replicas
+        ),
         dependencies=tuple(spec for spec, _ in order),
     )
     return ParsedStack(

@@ -102,7 +102,7 @@ def stack_values(
     for service in spec.services:
         short_name = service.name.removeprefix(prefix)
         services[short_name] = _service(service, short_name, names)
-        if service.name in spec.replicas_kept:
+        if service.name in spec.preserve_replicas:
             services[short_name]["deploy"].pop("replicas", None)
         if len(engines) > 1:
             services[short_name]["x-engine"] = service.task.engine

@@ -22,9 +22,9 @@ _PUBLIC_FIELDS = _NAMES | _words(
     """namespace stack stacks service services nodes slots volume volumes network managers owner
     author cluster_id leader_id node_id pinned_node_id service_id stack_id network_id task_id
     volume_id series_id container_id release os arch engine engines default_engine plane driver
-    address_pools initial_routes subnet more_subnets gateway ingress_address host_ip aliases
+    address_pools initial_routes subnet extra_subnets gateway ingress_address host_ip aliases
     storage_role constraints preferences stop_signal network_mode cap_add cap_drop log_driver
-    cron zone schedule timezone destination replicas_kept removed failed waiting unresponsive
+    cron zone schedule timezone destination preserve_replicas removed failed waiting unresponsive
     NodeDescription.hostname Mount.source Mount.target Mount.subpath
     FileReference.target AnonymousMount.target HostPath.path HttpRoute.host Dependency.on
     RunSpec.image RunSpec.user Image.tag AuditEntry.caller AuditEntry.call VolumeLock.activity"""

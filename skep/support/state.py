@@ -34,8 +34,8 @@ _READS: dict[str, tuple[str, dict[str, Any]]] = {
     "images": ("Control/ListImages", {}),
     "configs": ("Control/ListConfigs", {}),
     "secrets": ("Control/ListSecrets", {}),
-    "users": ("People/ListUsers", {}),
-    "audit": ("People/ListAudit", {"limit": AUDIT_ENTRIES}),
+    "users": ("Users/ListUsers", {}),
+    "audit": ("Users/ListAuditEntries", {"limit": AUDIT_ENTRIES}),
 }
 
 

@@ -32,11 +32,11 @@ ACTIONS: Mapping[str, Action] = {
     for path, call, limit_bytes in (
         ("me", "Control/GetCluster", _NO_BODY),
         ("live", "Control/Watch", _NO_BODY),
-        ("output", "Control/Logs", _NO_BODY),
+        ("output", "Control/ReadLogs", _NO_BODY),
         ("exec", "Execution/Exec", _TEXT),
         ("ask/history", "Control/GetHistory", _NO_BODY),
         ("ask/images", "Control/ListImages", _NO_BODY),
-        ("ask/lines", "Control/Logs", _NO_BODY),
+        ("ask/lines", "Control/ReadLogs", _NO_BODY),
         ("ask/past", "Control/Watch", _NO_BODY),
         ("ask/service", "Control/GetService", _NO_BODY),
         ("ask/diff", "Control/ListRevisions", _NO_BODY),

@@ -56,27 +56,27 @@ async def read_steps(cluster: Cluster, params: Params) -> list[Step]:
     write_times = (
         _row(event).updated_at_ns for event in events if event.action is not WatchAction.REMOVE
     )
-    last_ns = next(write_times, cluster.clock.wall())
+    last_at_ns = next(write_times, cluster.clock.wall())
 
     def add_step() -> None:
         state.set_status(
             [_infer_service_view(row, state) for row in services.values() if row.id in changed]
         )
         changed.clear()
-        batch = state.flush(last_ns)
+        batch = state.flush(last_at_ns)
         put = tuple(
             document
             for document in batch.put
             if not isinstance(document, ClusterModel | EventModel)
         )
-        steps.append(Step(time=to_seconds(last_ns), put=put, gone=batch.gone))
+        steps.append(Step(time=to_seconds(last_at_ns), put=put, gone=batch.gone))
 
     add_step()
     for event in events:
         row = _row(event)
-        if row.updated_at_ns > last_ns + STEP_NS:
+        if row.updated_at_ns > last_at_ns + STEP_NS:
             add_step()
-            last_ns = row.updated_at_ns
+            last_at_ns = row.updated_at_ns
             # Yield to the event loop, so that the manager is not blocked.
             await cluster.clock.sleep(0)
         state.apply(event)

@@ -19,7 +19,7 @@ from skep import client
 from skep.client import Cluster
 from skep.client.env import ClientEnv
 from skep.client.reading import read_all
-from skep.domain.messages.history import STEP_S, HistoryOf, Series
+from skep.domain.messages.history import STEP_S, HistoryScope, Series
 from skep.ui.accounts import Account
 from skep.ui.core.metrics import Usage
 from skep.ui.core.view_state import ViewState
@@ -261,9 +261,9 @@ class Follower:
         await self._has_objects.wait()
         try:
             usage = Usage(
-                nodes=await self._read_series(HistoryOf.NODES),
-                services=await self._read_series(HistoryOf.SERVICES),
-                ports=await self._read_series(HistoryOf.PORTS),
+                nodes=await self._read_series(HistoryScope.NODES),
+                services=await self._read_series(HistoryScope.SERVICES),
+                ports=await self._read_series(HistoryScope.PORTS),
             )
         except client.ClientError as error:
             # The UI works without usage, and the other readers report connection problems.
@@ -274,7 +274,7 @@ class Follower:
             self._changed.set()
         await self._env.clock.sleep(USAGE_PERIOD_S)
 
-    async def _read_series(self, kind: HistoryOf) -> tuple[Series, ...]:
+    async def _read_series(self, kind: HistoryScope) -> tuple[Series, ...]:
         response = await self._cluster.history.get(kind, since_s=USAGE_WINDOW_S, step_s=STEP_S)
         return response.series
 

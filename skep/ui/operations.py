@@ -40,7 +40,7 @@ def _build_series(series: BackupSeries, health: BackupHealth) -> dict[str, objec
 
 
 def _build_backup(backup: Backup, series: BackupSeries) -> dict[str, object]:
-    is_unusable = backup.is_damaged or backup.unavailable_reason
+    is_unusable = backup.is_corrupt or backup.unavailable_reason
     severity = "bad" if is_unusable else "busy" if backup.is_possibly_inconsistent else ""
     return {
         "id": backup.id,

@@ -9,7 +9,7 @@ import msgspec
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, Struct
 from skep.domain.members import find_leader
-from skep.domain.messages.history import HistoryOf
+from skep.domain.messages.history import HistoryScope
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
@@ -77,7 +77,7 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     id: str
     name: str
     summary: str
-    is_well: bool
+    is_healthy: bool
     may: tuple[str, ...]
     """Actions that the user can perform on the service. See `skep.ui.users`."""
     findings: tuple[Finding, ...]
@@ -106,7 +106,7 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         id=service.id,
         name=service.name,
         summary=explanation.summary,
-        is_well=explanation.is_healthy,
+        is_healthy=explanation.is_healthy,
         may=allowed_service_actions(service, permissions),
         findings=explanation.findings,
         tasks=tuple(
@@ -197,7 +197,7 @@ class StackDetails(Struct, frozen=True, kw_only=True):
     revisions: tuple[RevisionDetails, ...]
     file: str
     can_deploy: bool
-    can_read_output: bool
+    can_read_logs: bool
 
 
 async def stack(cluster: Cluster, params: Params) -> StackDetails:
@@ -228,7 +228,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
         ),
         file=await compute(stacks.write, current.spec),
         can_deploy=not permissions.refusal,
-        can_read_output=permissions.can_read_logs,
+        can_read_logs=permissions.can_read_logs,
     )
 
 
@@ -243,14 +243,14 @@ async def network(cluster: Cluster, params: Params) -> dict[str, object]:
             "node": node_report.node,
             "plane": node_report.plane,
             "status": diagnosis.status(node_report, response.version),
-            "facts": node_report.facts,
+            "details": node_report.details,
         }
         for node_report in report.nodes
     ]
     return {
         "services": view.services,
         "tasks": view.tasks,
-        "is_well": report.is_healthy,
+        "is_healthy": report.is_healthy,
         "nodes": nodes,
         "details": diagnosis.details(report),
     }
@@ -315,7 +315,7 @@ async def history(cluster: Cluster, params: Params) -> dict[str, object]:
     The optional `ref` and `measures` parameters select a single object and specific metrics.
     """
     try:
-        kind = HistoryOf(require_str(params, "of"))
+        kind = HistoryScope(require_str(params, "of"))
     except ValueError:
         raise BadRequest(f"unknown history type {require_str(params, 'of')[:20]!r}") from None
     names = (require_str(params, "ref"),) if params.get("ref") else ()
@@ -323,16 +323,16 @@ async def history(cluster: Cluster, params: Params) -> dict[str, object]:
     response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
     measures = str(params.get("measures", "")).split(",")
     series_by_name: dict[str, dict[str, tuple[float, ...]]] = {}
-    is_redundant = kind is HistoryOf.PROTOCOLS and not has_other_protocols(response.series)
+    is_redundant = kind is HistoryScope.PROTOCOLS and not has_other_protocols(response.series)
     for series in () if is_redundant else response.series:
         if measures == [""] or series.measure in measures:
             series_by_name.setdefault(series.name, {})[series.measure] = series.points
     # NaN points are encoded as null in JSON.
     return {
-        "first": response.first_s,
+        "first": response.first_at_s,
         "step": response.step_s,
-        "curves": series_by_name,
-        "marks": response.annotations,
+        "series": series_by_name,
+        "annotations": response.annotations,
     }
 
 

@@ -221,7 +221,7 @@ def _describe_services(plan: PlanStackResponse) -> tuple[ServiceChange, ...]:
         ServiceChange(name=service.name, what=_KINDS[service.change], lines=_diff_lines(service))
         for service in plan.services
     )
-    return (*changes, *(ServiceChange(name=name, what="kept") for name in plan.kept))
+    return (*changes, *(ServiceChange(name=name, what="kept") for name in plan.retained))
 
 
 def _diff_lines(service: PlannedService) -> tuple[str, ...]:
@@ -234,8 +234,8 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
     for change, sentence in _EFFECTS.items():
         if names := [service.name for service in plan.services if service.change is change]:
             yield sentence.format(", ".join(names))
-    if plan.kept:
-        yield f"{', '.join(plan.kept)} will keep running although no longer in the file"
+    if plan.retained:
+        yield f"{', '.join(plan.retained)} will keep running although no longer in the file"
     for name in plan.networks_created:
         yield f"network {name} will be created"
     for name in plan.files_created:
@@ -249,7 +249,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         if service.unplaced:
             count = f"{service.unplaced} of {service.tasks} tasks"
             yield f"{service.name}: {count} cannot be scheduled: {service.problem}"
-    if not plan.kept and all(service.change is PlannedChange.NONE for service in plan.services):
+    if not plan.retained and all(service.change is PlannedChange.NONE for service in plan.services):
         yield "no service will change"
 
 
@@ -287,7 +287,7 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
         await _check_permission(cluster, name)
     stack, warnings = await parse(read, params, engine, has_containers)
     await _check_permission(cluster, stack.spec.name)
-    should_prune = bool(params.get("is_prune"))
+    should_prune = bool(params.get("prune"))
 
     async def send(method: Callable[..., Awaitable[T]]) -> T:
         try:

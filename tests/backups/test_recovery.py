@@ -213,7 +213,7 @@ def check_tokens(lost: LostCluster, new: LocalCluster) -> None:
 def check_pause(new: LocalCluster) -> None:
     def is_scheduled() -> bool:
         job = new.sdk.services.get("shop_nightly").service.job
-        return job is not None and job.next_ns is not None
+        return job is not None and job.next_at_ns is not None
 
     assert "skep cluster resume" in new.run("cluster", "status").stderr
     assert not is_scheduled()

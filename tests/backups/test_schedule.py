@@ -171,7 +171,7 @@ def test_damaged_pack_is_reported(shop: Shop, is_reused: bool) -> None:
     if not is_reused:
         shop.shell("echo changed > orders")
     assert "1 of the earlier backups" in (shop.fail() if is_reused else shop.fail("--check"))
-    assert [row.is_damaged for row in shop.backups] == ([True] if is_reused else [False, True])
+    assert [row.is_corrupt for row in shop.backups] == ([True] if is_reused else [False, True])
     assert shop.cluster.rows("backup", "status", shop.volume)[0]["status"] == "damaged"
     assert shop.back_up().repository != first.repository
     assert shop.cluster.rows("backup", "status", shop.volume)[0]["status"] == "ok"

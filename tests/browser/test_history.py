@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from skep.domain.messages.history import HistoryOf
+from skep.domain.messages.history import HistoryScope
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.traefik import find_traefik
@@ -68,7 +68,7 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
         page.sees("Latency (p99)", within_s=WITHIN_S)
 
         def has_baseline() -> bool:
-            response = shared.sdk.history.get(HistoryOf.HOSTS, "slow", since_s=60, step_s=10)
+            response = shared.sdk.history.get(HistoryScope.HOSTS, "slow", since_s=60, step_s=10)
             return any(len([p for p in c.points if p == p]) >= 5 for c in response.series)
 
         eventually(has_baseline, WITHIN_S)

@@ -39,7 +39,7 @@ def test_late_crashes_roll_the_release_back(cluster: Cluster) -> None:
 
     def is_blamed() -> bool:
         [diagnosis] = project.rows("stack", "why", "watched")
-        return any("Release three" in finding["what"] for finding in diagnosis["findings"])
+        return any("Release three" in finding["message"] for finding in diagnosis["findings"])
 
     eventually(is_blamed, within_s=90)
     print(project.skep("stack", "why", "watched"))

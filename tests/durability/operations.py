@@ -223,7 +223,7 @@ def _find_volume(cluster: Cluster, database: Database) -> str:
     (name,) = (
         volume["name"]
         for volume in volumes
-        if any(place["service"] == service for place in volume["places"])
+        if any(place["service"] == service for place in volume["locations"])
     )
     return str(name)
 

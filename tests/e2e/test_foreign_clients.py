@@ -58,7 +58,7 @@ def test_generated_python_client_works_without_package(tmp_path: Path) -> None:
         output = eventually(lambda: run("-c", example, may_be_unavailable=True), TIMEOUT_S)
         assert output.startswith("guide ")
         called = scenario.write_scenario(written, cluster, files)
-        assert set(called) | {"skep.v1.Control/Calls"} == {
+        assert set(called) | {"skep.v1.Control/StreamCalls"} == {
             name for name in METHODS if Role.ADMIN in PERMISSIONS.get(name, ())
         }
         run(str(CLIENT), str(written))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from skep.client import sync
-from skep.domain.messages.history import GetHistoryResponse, HistoryOf
+from skep.domain.messages.history import GetHistoryResponse, HistoryScope
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.traefik import find_traefik
 
@@ -59,8 +59,8 @@ def test_ports_and_hosts_have_time_series(cluster: LocalCluster) -> None:
     def has_series() -> bool:
         for port in (8080, HTTP_PORT):
             assert request_status(cluster, port) == 200
-        ports = cluster.sdk.history.get(HistoryOf.PORTS, "demo_web", since_s=120, step_s=5)
-        hosts = cluster.sdk.history.get(HistoryOf.HOSTS, HOST, since_s=120, step_s=5)
+        ports = cluster.sdk.history.get(HistoryScope.PORTS, "demo_web", since_s=120, step_s=5)
+        hosts = cluster.sdk.history.get(HistoryScope.HOSTS, HOST, since_s=120, step_s=5)
         has_latency = peak_values(hosts, "p99").keys() == {HOST}
         return has_latency and bool(
             peak_values(ports, "connections") and peak_values(hosts, "requests")
@@ -81,7 +81,7 @@ def test_every_manager_retains_history_of_lost_nodes(cluster: LocalCluster) -> N
         address = next(row["address"] for row in cluster.nodes() if row["name"] == manager)
         with sync.connect([f"{address}:7410"], identity=cluster.identity) as connection:
             response = connection.history.get(
-                HistoryOf.NODES, since_s=300, step_s=5, allow_stale=True
+                HistoryScope.NODES, since_s=300, step_s=5, allow_stale=True
             )
         return peak_values(response, "memory").keys() == names
 

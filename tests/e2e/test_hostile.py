@@ -151,7 +151,15 @@ async def authenticated_garbage(port: Port) -> None:
 async def authenticated_bad_calls(port: Port) -> None:
     """Send invalid or oversized requests, and requests for unknown methods."""
     channel = GrpcTransport((), port.insider).channel(f"{port.host}:{port.number}")
-    names = ("GetNode", "DeployStack", "CreateConfig", "Nothing", "Watch", "Calls", "Logs")
+    names = (
+        "GetNode",
+        "DeployStack",
+        "CreateConfig",
+        "Nothing",
+        "Watch",
+        "StreamCalls",
+        "ReadLogs",
+    )
     method = f"skep.v1.Control/{RNG.choice(names)}"
     data = RNG.randbytes(RNG.choice((0, 10, 10_000)))
     if RNG.random() < 0.05:

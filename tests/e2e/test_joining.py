@@ -68,7 +68,7 @@ def check_invalid_tokens_are_rejected(manager: Machine, machine: Machine) -> Non
 def expiry(machine: Machine) -> int:
     """Return the expiry time of a worker's certificate, in nanoseconds."""
     path = machine.root / "var/lib/skep-agent/identity/identity.json"
-    return int(json.loads(path.read_text())["expires_ns"])
+    return int(json.loads(path.read_text())["expires_at_ns"])
 
 
 def check_certificate_renewal(worker: Machine) -> None:
@@ -90,8 +90,8 @@ def sleep_past_expiry(everybody: tuple[Machine, ...]) -> None:
     """Stop all nodes until their certificates expire, and check that they recover automatically."""
     for machine in everybody:
         machine.stop()
-    last_ns = max(expiry(machine) for machine in everybody)
-    eventually(lambda: time.time_ns() > last_ns, LIFE_S + 5, "all certificates have expired")
+    last_at_ns = max(expiry(machine) for machine in everybody)
+    eventually(lambda: time.time_ns() > last_at_ns, LIFE_S + 5, "all certificates have expired")
     for machine in everybody:
         machine.start()
     ready = {machine.name: "ready" for machine in everybody}

@@ -137,13 +137,14 @@ def test_removal_that_would_lose_quorum_is_rejected(alone: LocalCluster) -> None
 def test_up_renews_expired_admin_certificate(alone: LocalCluster) -> None:
     identity = alone.home / "default" / "identity"
     metadata = json.loads((identity / "identity.json").read_text())
-    (identity / "identity.json").write_text(json.dumps({**metadata, "expires_ns": 10**9}))
+    (identity / "identity.json").write_text(json.dumps({**metadata, "expires_at_ns": 10**9}))
     stderr = alone.run("node", "ls").stderr
     assert (
         "the certificate of admin admin expired on 1970-01-01; to renew it, run: skep up" in stderr
     )
     assert "renewed the expired certificate" in alone.run("up").stderr
     assert (
-        json.loads((identity / "identity.json").read_text())["expires_ns"] > metadata["begins_ns"]
+        json.loads((identity / "identity.json").read_text())["expires_at_ns"]
+        > metadata["starts_at_ns"]
     )
     alone.skep("node", "ls")

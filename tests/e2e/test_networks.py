@@ -140,7 +140,7 @@ def test_short_name_on_shared_network_resolves_to_own_stack(net: Net) -> None:
         assert agent.names("tasks.db") == agent.names(f"{stack}_db.1")
         (client_task,) = net.sdk.tasks.list(service=f"{stack}_api")
         resolution = (
-            net.sdk.networks.diagnose(name="db", from_task=client_task.id).diagnoses[0].answer
+            net.sdk.networks.diagnose(name="db", from_task=client_task.id).diagnoses[0].resolution
         )
         assert resolution is not None
         assert resolution.service == f"{stack}_db"

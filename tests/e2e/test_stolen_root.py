@@ -141,7 +141,7 @@ def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path:
         renew = RenewUserRequest(
             request_id="renew", public_key=certificates.public_key(bert.tls_material.key)
         )
-        await renewed.call("skep.v1.People/RenewUser", codec.encode(renew), deadline_s=CALL_S)
+        await renewed.call("skep.v1.Users/RenewUser", codec.encode(renew), deadline_s=CALL_S)
         await skep("ca", "rotate", "--force")
 
         async with asyncio.timeout(SOON_S):

@@ -60,7 +60,7 @@ async function* callOnStream(user, name, requests) {
   const { requestSerialize, responseDeserialize } = api[service].service[method];
   const data = requestSerialize(requests[0]);
   const batch = { calls: [{ id: 1, method: `skep.v1.${name}`, data }] };
-  for await (const { answers } of call(user, "Control/Calls", [batch])) {
+  for await (const { responses: answers } of call(user, "Control/StreamCalls", [batch])) {
     const [{ failure, data }] = answers;
     if (failure) throw Object.assign(new Error(failure.message), { code: grpc.status[failure.code] });
     yield responseDeserialize(Buffer.from(data ?? "", "base64"));

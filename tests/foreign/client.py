@@ -3,7 +3,7 @@
     client.py SCENARIO
 
 `tests.foreign.scenario` describes the file format. Each unary call is made twice: directly, and
-multiplexed on a `Calls` stream.
+multiplexed on a `StreamCalls` stream.
 """
 
 from __future__ import annotations
@@ -91,11 +91,11 @@ def call(user: str, name: str, requests: list[Any]) -> Iterator[Any]:
 
 
 def call_on_stream(user: str, name: str, requests: list[Any]) -> Iterator[Any]:
-    """Make a unary call through the multiplexed `Calls` stream."""
+    """Make a unary call through the multiplexed `StreamCalls` stream."""
     method = get_method(name)
     data = base64.b64encode(encode(method.input_type, requests[0])).decode()
     batch = {"calls": [{"id": 1, "method": f"skep.v1.{name}", "data": data}]}
-    (response,) = next(call(user, "Control/Calls", [batch]))["answers"]
+    (response,) = next(call(user, "Control/StreamCalls", [batch]))["responses"]
     if "failure" in response:
         raise CallError(response["failure"]["code"])
     yield decode(method.output_type, base64.b64decode(response.get("data", "")))

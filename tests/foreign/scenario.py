@@ -94,7 +94,7 @@ def nodes_and_services() -> list[dict[str, Any]]:
         read("GetCluster", {}, {"cluster": {"id": "$cluster_id"}}),
         read("ListNodes", {}, {"nodes": [{"name": "w1", "state": "NODE_STATE_READY"}]}),
         read("GetNode", {"ref": "w1"}, {"role": "NODE_ROLE_WORKER"}),
-        read("GetHistory", {"of": "HISTORY_OF_NODES", "step_s": "60"}, {"step_s": "60"}),
+        read("GetHistory", {"scope": "HISTORY_SCOPE_NODES", "step_s": "60"}, {"step_s": "60"}),
         write("UpdateNode", {"ref": "w1", "labels_set": {"a": "b"}}, {"labels": {"a": "b"}}),
         write("AcceptDuplicate", {"ref": "w1"}, fails="NOT_FOUND"),
         write("DismissDuplicate", {"ref": "w1"}, fails="NOT_FOUND"),
@@ -147,7 +147,9 @@ def tasks() -> list[dict[str, Any]]:
         read("ListTasks", page, {}, keep={"task": "tasks.0.id", "token": "next_page_token"}),
         read("ListTasks", {**page, "page_token": "$token"}, {"tasks": [running]}),
         read("GetTask", {"ref": "$task"}, running),
-        call("Logs", {"services": ["web"]}, answers=[{"lines": [{"text": to_base64("hello")}]}]),
+        call(
+            "ReadLogs", {"services": ["web"]}, answers=[{"lines": [{"text": to_base64("hello")}]}]
+        ),
         call(
             "Execution/Exec",
             {"request": cat},
@@ -156,7 +158,7 @@ def tasks() -> list[dict[str, Any]]:
             answers=[{"data": to_base64("meow")}, {"exit_code": "0"}],
         ),
         call(
-            "Execution/Observe",
+            "Execution/ObserveTask",
             {"job": {"task": "$task", "action": "TASK_ACTION_USAGE"}},
             answers=[{"usage": {"usage": {"pids": "1"}}}],
         ),
@@ -213,10 +215,10 @@ def jobs_and_stacks() -> list[dict[str, Any]]:
         ),
         read(
             "PlanStack",
-            {"deploy": {"request_id": "p", "spec": {"name": "shop"}, "is_prune": True}},
+            {"deploy": {"request_id": "p", "spec": {"name": "shop"}, "prune": True}},
             {"services": [{"name": "shop_api", "change": "PLANNED_CHANGE_REMOVE"}]},
         ),
-        read("Show", {"command": "stack.services", "refs": ["shop"]}, {}),
+        read("GetTable", {"command": "stack.services", "refs": ["shop"]}, {}),
         read("GetStack", {"ref": "shop"}, {"name": "shop"}),
         read("ListStacks", {}, {"stacks": [{"name": "shop"}]}),
         read("ListStackRevisions", {"stack": "shop"}, {"revisions": [{"number": "1"}]}),
@@ -249,7 +251,7 @@ def networks_and_files() -> list[dict[str, Any]]:
         ]
         if kind == "Network":
             change = {"ref": "back", "subnets_added": ["10.99.0.0/24"]}
-            steps.insert(-1, write("UpdateNetwork", change, {"more_subnets": ["10.99.0.0/24"]}))
+            steps.insert(-1, write("UpdateNetwork", change, {"extra_subnets": ["10.99.0.0/24"]}))
     registry = {"name": "registry.example.com", "username": "me"}
     return [
         *steps,
@@ -265,7 +267,7 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
 
     def operation(action: str, *data: dict[str, Any], answers: Any) -> dict[str, Any]:
         request = {"volume": {"volume": "files", "action": f"VOLUME_ACTION_{action}"}}
-        return call("Execution/Volume", request, *data, answers=answers)
+        return call("Execution/AccessVolume", request, *data, answers=answers)
 
     options = {"type": "none", "o": "bind", "device": str(directory)}
     files = {"name": "files", "driver_options": options}
@@ -326,16 +328,16 @@ def users() -> list[dict[str, Any]]:
     eve = {"name": "eve", "role": "USER_ROLE_VIEWER"}
     saved = {"eve_cert": "certificate"}
     return [
-        write("People/CreateUser", {**eve, "public_key": "$eve_public"}, keep=saved),
-        read("People/ListUsers", {}, {"users": [{"id": "eve"}]}),
-        read("People/GetRights", {"stack": "shop"}, {"can_read_output": True}, user="eve"),
+        write("Users/CreateUser", {**eve, "public_key": "$eve_public"}, keep=saved),
+        read("Users/ListUsers", {}, {"users": [{"id": "eve"}]}),
+        read("Users/GetPermissions", {"stack": "shop"}, {"can_read_logs": True}, user="eve"),
         write("RemoveNode", {"ref": "w1"}, fails="PERMISSION_DENIED", user="eve"),
-        write("People/RenewUser", {"public_key": "$eve_public"}, user="eve", keep=saved),
-        write("People/RotateUser", {"ref": "eve", "public_key": "$next_public"}),
-        write("People/SetQuota", {"ref": "eve", "quota": {"streams": 5}}, {"id": "eve"}),
-        read("People/ListAudit", {}, {"entries": [{"call": "skep.v1.People/CreateUser"}]}),
-        read("People/CreatePageLink", {}, {}, keep={"link": "token"}),
-        write("People/RemoveUser", {"ref": "eve"}, {"id": "eve"}),
+        write("Users/RenewUser", {"public_key": "$eve_public"}, user="eve", keep=saved),
+        write("Users/RotateUser", {"ref": "eve", "public_key": "$next_public"}),
+        write("Users/SetQuota", {"ref": "eve", "quota": {"streams": 5}}, {"id": "eve"}),
+        read("Users/ListAuditEntries", {}, {"entries": [{"call": "skep.v1.Users/CreateUser"}]}),
+        read("Users/CreateLoginLink", {}, {}, keep={"link": "token"}),
+        write("Users/RemoveUser", {"ref": "eve"}, {"id": "eve"}),
     ]
 
 
@@ -344,17 +346,21 @@ def managers() -> list[dict[str, Any]]:
     second = {name: f"${name}" for name in ("node_id", "raft_id", *ADDRESSES)} | {"name": "m2"}
     package = {"release": "9", "size_bytes": 1, "sha256": "0" * 64}
     return [
-        call("Backup", {}, answers=[{"head": {"cluster_id": "$cluster_id"}}, {"is_last": True}]),
+        call(
+            "BackupCluster",
+            {},
+            answers=[{"head": {"cluster_id": "$cluster_id"}}, {"is_last": True}],
+        ),
         write("SetBackupPolicy", {"policy": {"destination": "none"}}, fails="FAILED_PRECONDITION"),
         read("GetBackupPolicy", {}, {}),
         call("GetRecoveryKey", {}, fails="FAILED_PRECONDITION"),
-        write("SetAutolock", {"is_on": True}),
+        write("SetAutolock", {"enabled": True}),
         read("GetUnlockKey", {}, {}, keep={"key": "unlock_key"}),
         write("SetAutolock", {}),
         read("GetRecovery", {}, {}),
         write("ResumeCluster", {}),
         write("ContinueRecovery", {}, fails="FAILED_PRECONDITION"),
-        write("UpdateCluster", {"processes": "PROCESS_USE_DEPLOYERS"}),
+        write("UpdateCluster", {"processes": "PROCESS_POLICY_DEPLOYERS"}),
         read("Identity/GetJoinToken", {"role": "NODE_ROLE_WORKER"}, {}, keep={"join": "token"}),
         read("Identity/GetAuthority", {}, {"serial": "1"}),
         read("Identity/CheckPromotion", {"ref": "w1"}, {}),
@@ -371,7 +377,7 @@ def managers() -> list[dict[str, Any]]:
         call("AddManager", second),
         call("TransferLeadership", {"raft_id": "$raft_id"}),
         call("RemoveManager", {"raft_id": "$raft_id"}),
-        write("RemoveNode", {"ref": "w1", "is_forced": True}, {"name": "w1"}),
+        write("RemoveNode", {"ref": "w1", "force": True}, {"name": "w1"}),
         # This must be last because it invalidates the caller's certificate.
         call("Identity/RotateRoot", {}),
     ]

@@ -164,7 +164,7 @@ class Processes:
         until, descriptions = self._cluster.sdk.services.snapshot().version, list[str]()
         watched = self._cluster.sdk.watch(from_version=self._version, kinds=("service", "task"))
         for event in watched:
-            for change in (event, *event.more):
+            for change in (event, *event.batch):
                 descriptions += self._describe_changes(change)
             if event.version >= until:
                 break

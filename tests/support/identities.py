@@ -24,19 +24,21 @@ class Identities:
             self.cluster_id, time.time_ns(), RandomIds(random.SystemRandom())
         )
 
-    def make(self, role: Role, name: str, life_s: float | None = None) -> Path:
+    def make(self, role: Role, name: str, lifetime_s: float | None = None) -> Path:
         """Create an identity and return its directory."""
         directory = self.directory / f"{role.value}-{name}"
         key = certificates.new_key()
-        write_identity(directory, self.issue(role, name, certificates.public_key(key), life_s), key)
+        write_identity(
+            directory, self.issue(role, name, certificates.public_key(key), lifetime_s), key
+        )
         return directory
 
     def issue(
-        self, role: Role, name: str, public: bytes, life_s: float | None = None
+        self, role: Role, name: str, public: bytes, lifetime_s: float | None = None
     ) -> IssuedIdentity:
         """Issue a certificate for a public key."""
         identity = Identity(cluster_id=self.cluster_id, role=role, name=name)
-        return authority.issue(self.authority, public, identity, time.time_ns(), life_s)
+        return authority.issue(self.authority, public, identity, time.time_ns(), lifetime_s)
 
     def bootstrap_manager(self, name: str) -> Path:
         """Create the identity directory of one of the managers that bootstrap the cluster."""
@@ -44,6 +46,6 @@ class Identities:
         write_bootstrap_ca(directory, self.authority)
         return directory
 
-    def credentials(self, role: Role, name: str, life_s: float | None = None) -> Credentials:
+    def credentials(self, role: Role, name: str, lifetime_s: float | None = None) -> Credentials:
         """Create an identity and return it as `Credentials`."""
-        return Credentials(self.make(role, name, life_s))
+        return Credentials(self.make(role, name, lifetime_s))

@@ -319,7 +319,7 @@ def test_stack_waits_for_the_decision_and_follows_it(is_promoted: bool) -> None:
         wait(stage)
         assert (releases(), stage.stack().complete_revision) == ([2, 2, 2], 2)
         assert stage.stack().active_watch is not None
-        stage.deploy(shop(1), is_rollback=True)
+        stage.deploy(shop(1), rollback=True)
     else:
         abort(stage)
     wait(stage)

@@ -58,7 +58,7 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
         stack = stacks.deploy_stack(step, request, stage.env.ids.new_id).stack
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
-        if not request.is_rollback:
+        if not request.rollback:
             stack_updates.hold_back(step, step.get(type(stack), stack.id) or stack)
         tx.merge(step)
 
@@ -94,8 +94,8 @@ def plant(stage: Stage, spec: ServiceSpec) -> StackSpec:
 def test_rollback_authorizes_job_that_it_only_stores(stage: Stage) -> None:
     job = app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,))
     with pytest.raises(CallError, match="only admins"):
-        deploy(stage, ANNA, shop(app("web"), job), is_rollback=True)
-    deploy(stage, ROOT, shop(app("web"), job), is_rollback=True)
+        deploy(stage, ANNA, shop(app("web"), job), rollback=True)
+    deploy(stage, ROOT, shop(app("web"), job), rollback=True)
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])
@@ -170,7 +170,7 @@ def test_admin_rollback_denies_privileges_to_unchecked_job(stage: Stage) -> None
     deploy(stage, ANNA, shop(app("job", mode=ServiceMode.REPLICATED_JOB)))
     planted = plant(stage, app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,)))
     with pytest.raises(CallError, match="only admins"):
-        deploy(stage, ROOT, planted, is_rollback=True)
+        deploy(stage, ROOT, planted, rollback=True)
 
 
 def test_reconciler_cannot_write_spec_without_author(stage: Stage) -> None:
@@ -187,7 +187,7 @@ def test_an_unchecked_job_is_recognized_after_its_digest_is_replaced(stage: Stag
     plant(stage, job(image_digest=f"sha256:{'a' * 64}"))
     pinned = replace(stage.stack().spec, services=(job(),))
     with pytest.raises(CallError, match="only admins"):
-        deploy(stage, ROOT, pinned, is_rollback=True)
+        deploy(stage, ROOT, pinned, rollback=True)
 
 
 @pytest.mark.parametrize("is_checked", [True, False])

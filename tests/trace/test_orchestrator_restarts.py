@@ -258,19 +258,19 @@ def run_then_exit(stage: Stage, seconds: float, final_state: TaskState = TaskSta
     stage.run()
 
 
-@pytest.mark.parametrize("life_s", [0.5, 4.0, 60.0])
-def test_service_in_crash_loop_is_not_converged(stage: Stage, life_s: float) -> None:
+@pytest.mark.parametrize("lifetime_s", [0.5, 4.0, 60.0])
+def test_service_in_crash_loop_is_not_converged(stage: Stage, lifetime_s: float) -> None:
     """This includes tasks that run for a minute each time, such as until a health check fails."""
     stage.create(spec())
     stage.run()
     for _ in range(2):
-        run_then_exit(stage, life_s)
+        run_then_exit(stage, lifetime_s)
         assert state(stage) == "Converged"
     for restarts in (3, 4, 5, 6, 7):
-        run_then_exit(stage, life_s)
+        run_then_exit(stage, lifetime_s)
         assert state(stage) == f"Converging: web.1: exit 1, restarted {restarts} times"
     stage.lead()
-    stage.advance(max(2 * life_s, 5.0) - 1.0)
+    stage.advance(max(2 * lifetime_s, 5.0) - 1.0)
     assert state(stage).startswith("Converging")
     stage.advance(1.1)
     assert state(stage) == "Converged"

@@ -310,7 +310,7 @@ def test_a_start_is_remembered_after_its_task_is_deleted(running: Stage) -> None
 
 def test_a_start_from_before_a_manual_rollback_does_not_count(running: Stage) -> None:
     deploy(running, db(2), service("web"))
-    running.deploy(shop(db(1), service("web")), is_rollback=True)
+    running.deploy(shop(db(1), service("web")), rollback=True)
     run(running)
     running.deploy(shop(db(2), service("web", 2)))
     running.settle()
@@ -439,10 +439,10 @@ def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(runni
 
 def test_configs_secrets_and_networks_of_retained_version_are_kept(running: Stage) -> None:
     config = CreateConfigRequest(
-        request_id="r", spec=ConfigSpec(name="conf", data=b"2"), stack="shop", is_versioned=True
+        request_id="r", spec=ConfigSpec(name="conf", data=b"2"), stack="shop", versioned=True
     )
     secret = CreateSecretRequest(
-        request_id="r", spec=SecretSpec(name="key", data=b"2"), stack="shop", is_versioned=True
+        request_id="r", spec=SecretSpec(name="key", data=b"2"), stack="shop", versioned=True
     )
     running.store.commit(lambda tx: files.create_config(tx, config, running.env.ids.new_id))
     running.store.commit(lambda tx: files.create_secret(tx, secret, running.env.ids.new_id))
@@ -535,9 +535,7 @@ def test_a_failed_rename_restores_the_version_that_last_wrote(stage: Stage) -> N
 def roll_back(stage: Stage, number: int, *, force: bool = False) -> None:
     rows = revisions_of(stage.store.tables, stage.stack())
     spec = next(row.spec for row in rows if row.number == number)
-    stage.deploy(
-        spec, is_rollback=True, prune=True, keep_on_failure=True, reject_downgrade=not force
-    )
+    stage.deploy(spec, rollback=True, prune=True, keep_on_failure=True, reject_downgrade=not force)
     run(stage)
 
 

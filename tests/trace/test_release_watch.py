@@ -75,7 +75,7 @@ def roll_back(stage: Stage, to: int | None = None) -> int | None:
     if to is None:
         return None
     spec = next(row.spec for row in history(stage) if row.number == to)
-    stage.deploy(spec, prune=True, is_rollback=True, keep_on_failure=True, rollback_to=to)
+    stage.deploy(spec, prune=True, rollback=True, keep_on_failure=True, rollback_to=to)
     run(stage)
     return version(stage)
 
@@ -428,7 +428,7 @@ def test_rollback_skips_a_release_that_was_rolled_back_automatically(stage: Stag
 
 def test_rollback_skips_abandoned_releases_after_another_deploy(stage: Stage) -> None:
     for number in (1, 2, 3):
-        deploy(stage, service("web", number), replicas_kept=("web",))
+        deploy(stage, service("web", number), preserve_replicas=("web",))
     stage.update(replace(stage.service("web").spec, replicas=2))
     assert roll_back(stage) == 2
     stage.deploy(shop(service("web", CRASHING)), keep_on_failure=True)

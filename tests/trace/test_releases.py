@@ -288,7 +288,7 @@ def test_updating_one_service_includes_its_pre_start_jobs_only() -> None:
     }
     assert after.keys() == present.keys()
     scaled = with_release(stack, present.values(), replace(new, replicas=3))
-    assert "s_web" in set(stack.replicas_kept) - set(scaled.replicas_kept)
+    assert "s_web" in set(stack.preserve_replicas) - set(scaled.preserve_replicas)
     assert {name for name in after if after[name] != present[name]} == {
         "s_web",
         "s_web-pre-start-1",

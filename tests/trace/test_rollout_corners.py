@@ -243,8 +243,8 @@ def test_drain_completes_even_if_replacement_crashes(stage: Stage) -> None:
     stage.set_availability(node, Availability.DRAIN)
 
     def crash_elsewhere(task: Task, state: TaskState | None) -> TaskState | None:
-        is_bad = task.node_id != node and state is TaskState.RUNNING
-        return TaskState.FAILED if is_bad else state
+        is_failure = task.node_id != node and state is TaskState.RUNNING
+        return TaskState.FAILED if is_failure else state
 
     run_with(stage, 330, crash_elsewhere)
     assert not [task for task in stage.tasks() if is_running(task) and task.node_id == node]
@@ -357,12 +357,12 @@ def test_resuming_late_crashing_update_affects_no_more_slots(stage: Stage, how: 
         stage.store.commit(lambda tx: stacks.deploy_stack(tx, request, stage.env.ids.new_id))
 
     def crash_late(task: Task, state: TaskState | None) -> TaskState | None:
-        is_bad = task.service_name == "web" and task.revision == 2 and not task.is_terminal
+        is_failure = task.service_name == "web" and task.revision == 2 and not task.is_terminal
         is_due = (
             task.healthy_at_ns is not None
             and stage.store.wall_ns - task.healthy_at_ns >= 3 * SECOND_NS
         )
-        return TaskState.FAILED if is_bad and is_due else state
+        return TaskState.FAILED if is_failure and is_due else state
 
     deploy("v1", "a")
     stage.run()

@@ -371,8 +371,8 @@ def test_update_tolerates_failures_up_to_max_failure_ratio(stage: Stage) -> None
     stage.update(spec(replicas=4, image="v2", update=policy))
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
-        is_bad = task.revision == 2 and task.slot % 2 == 1 and state is TaskState.RUNNING
-        return TaskState.FAILED if is_bad else state
+        is_failure = task.revision == 2 and task.slot % 2 == 1 and state is TaskState.RUNNING
+        return TaskState.FAILED if is_failure else state
 
     for _ in range(40):
         stage.settle()

@@ -160,7 +160,7 @@ def test_stack_rollback_reverts_only_counts_from_file(scaled: int, expected: int
     first = operator.stack.spec
     assert operator.deploy(V="2", N="3") == Exit.OK
     scale(operator.stage, scaled, "s_web")
-    operator.stage.deploy(first, is_rollback=True)
+    operator.stage.deploy(first, rollback=True)
     assert state(operator) == ("box:1", expected)
 
 

@@ -36,7 +36,7 @@ def time_of_day(time_ns: int | None) -> str:
 
 
 def planned(runs: tuple[Run, ...]) -> list[str]:
-    return [time_of_day(run.planned_ns) for run in runs]
+    return [time_of_day(run.planned_at_ns) for run in runs]
 
 
 def pass_time(stage: Stage, seconds: float, *, completes: bool = True) -> None:
@@ -55,14 +55,14 @@ def test_a_scheduled_job_waits_for_its_time(stage: Stage) -> None:
     stage.create(job())
     stage.run()
     assert stage.tasks() == []
-    assert time_of_day(status(stage).next_ns) == "22:14"
+    assert time_of_day(status(stage).next_at_ns) == "22:14"
     stage.advance(FIRST_S - 1.0)
     assert stage.tasks() == []
     stage.advance(1.0)
     stage.run()
     [run] = status(stage).runs
-    assert (run.number, time_of_day(run.planned_ns), run.state) == (1, "22:14", RunState.RUNNING)
-    assert time_of_day(status(stage).next_ns) == "22:15"
+    assert (run.number, time_of_day(run.planned_at_ns), run.state) == (1, "22:14", RunState.RUNNING)
+    assert time_of_day(status(stage).next_at_ns) == "22:15"
 
 
 def test_only_latest_runs_are_retained(stage: Stage) -> None:
@@ -88,7 +88,7 @@ def test_overlap(stage: Stage, overlap: Overlap, active: list[str], states: list
     assert len(live) == len(active)
     assert {task.node_id for task in live} == ({"n1", "n2"} if len(active) > 1 else {"n1"})
     gaps = [
-        (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns))
+        (gap.reason, time_of_day(gap.first_at_ns), time_of_day(gap.last_at_ns))
         for gap in status(stage).gaps
     ]
     is_forbidden = overlap is Overlap.FORBID
@@ -118,7 +118,7 @@ def test_latest_missed_run_starts_late_without_deadline(stage: Stage) -> None:
     lead_later(stage, 600)
     assert planned(status(stage).runs) == ["22:23"]
     [gap] = status(stage).gaps
-    assert (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns)) == (
+    assert (gap.reason, time_of_day(gap.first_at_ns), time_of_day(gap.last_at_ns)) == (
         GapReason.MISSED,
         "22:14",
         "22:22",
@@ -131,7 +131,7 @@ def test_all_missed_runs_within_deadline_start(stage: Stage) -> None:
     lead_later(stage, 600)
     assert planned(status(stage).runs) == ["22:20", "22:21", "22:22", "22:23"]
     [gap] = status(stage).gaps
-    assert (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns)) == (
+    assert (gap.reason, time_of_day(gap.first_at_ns), time_of_day(gap.last_at_ns)) == (
         GapReason.MISSED,
         "22:14",
         "22:19",
@@ -144,7 +144,7 @@ def test_a_daily_run_beyond_its_deadline_is_missed(stage: Stage) -> None:
     lead_later(stage, 4 * 3600)
     assert status(stage).runs == ()
     [gap] = status(stage).gaps
-    assert (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns)) == (
+    assert (gap.reason, time_of_day(gap.first_at_ns), time_of_day(gap.last_at_ns)) == (
         GapReason.MISSED,
         "23:00",
         "23:00",
@@ -163,7 +163,7 @@ def test_temporary_forward_clock_jump_skips_no_run(stage: Stage, ahead_s: float)
     stage.lead()
     stage.run()
     pass_time(stage, 600)
-    times = [run.planned_ns or 0 for run in status(stage).runs]
+    times = [run.planned_at_ns or 0 for run in status(stage).runs]
     assert len(set(times)) == len(times)
     now_ns = stage.clock.wall()
     past = sorted(time for time in times if time <= now_ns)
@@ -199,7 +199,7 @@ def test_a_paused_schedule_starts_no_runs(stage: Stage) -> None:
     pass_time(stage, 60)
     stage.pause_job()
     pass_time(stage, 300)
-    assert (planned(status(stage).runs), status(stage).next_ns) == (["22:14"], None)
+    assert (planned(status(stage).runs), status(stage).next_at_ns) == (["22:14"], None)
     stage.pause_job(is_paused=False)
     pass_time(stage, 60)
     assert planned(status(stage).runs) == ["22:14", "22:20"]
@@ -225,4 +225,4 @@ def test_new_schedule_takes_effect_immediately(stage: Stage) -> None:
     stage.run()
     stage.update(job("30 22 * * *"))
     stage.run()
-    assert (time_of_day(status(stage).next_ns), status(stage).runs) == ("22:30", ())
+    assert (time_of_day(status(stage).next_at_ns), status(stage).runs) == ("22:30", ())

@@ -118,7 +118,7 @@ def test_the_dependencies_of_a_stack_are_limited(stage: Stage) -> None:
 def test_a_rollback_cannot_store_a_job_beyond_the_limits(stage: Stage) -> None:
     job = app("job", mode=ServiceMode.REPLICATED_JOB, placement=constrain(33))
     with pytest.raises(CallError, match="33 items"):
-        deploy(stage, ANNA, shop(job), is_rollback=True)
+        deploy(stage, ANNA, shop(job), rollback=True)
 
 
 def test_a_service_beyond_a_limit_scales_and_rolls_back_but_does_not_grow(stage: Stage) -> None:

@@ -257,8 +257,8 @@ def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure:
     stage.deploy(shop(2, bad, service("new")), keep_on_failure=keep_on_failure)
 
     def fail(task: Task, state: TaskState | None) -> TaskState | None:
-        is_bad = task.service_name == "worker" and task.revision > 1
-        return TaskState.FAILED if is_bad and state is TaskState.RUNNING else state
+        is_failure = task.service_name == "worker" and task.revision > 1
+        return TaskState.FAILED if is_failure and state is TaskState.RUNNING else state
 
     for _ in range(40):
         stage.settle()
@@ -369,7 +369,7 @@ def test_a_rollback_runs_no_migration(stage: Stage) -> None:
         stage.run()
         stage.advance(10.0)
     assert commands(stage, "web") == {"2"}
-    stage.deploy(shop(1), is_rollback=True)
+    stage.deploy(shop(1), rollback=True)
     for _ in range(10):
         stage.run()
         stage.advance(10.0)

@@ -84,7 +84,7 @@ def test_fixed_spec_replaces_failing_run(stage: Stage) -> None:
     stage.run()
     finish_tasks(stage)
     assert states(stage) == [RunState.REPLACED, RunState.COMPLETE]
-    assert runs(stage)[0].planned_ns == runs(stage)[1].planned_ns
+    assert runs(stage)[0].planned_at_ns == runs(stage)[1].planned_at_ns
 
 
 @pytest.mark.parametrize("state", [None, TaskState.PREPARING])

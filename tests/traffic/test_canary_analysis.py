@@ -16,7 +16,7 @@ import pytest
 
 from skep.cli.errors import Exit
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.history import STEP_S, HistoryOf
+from skep.domain.messages.history import STEP_S, HistoryScope
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from tests.support.local_cluster import eventually, kill_pid
 from tests.support.traefik import find_traefik
@@ -29,12 +29,12 @@ PER_S = 10.0
 FAILED = r"revision 2 failed [1-9]\d* of \d+ requests .* for revision 1"
 
 
-def read_points(shop: Shop, kind: HistoryOf, name: str, measure: str) -> tuple[float, ...]:
+def read_points(shop: Shop, kind: HistoryScope, name: str, measure: str) -> tuple[float, ...]:
     response = shop.site.sdk.history.get(kind, shop.name, since_s=600, step_s=STEP_S)
     return next((s.points for s in response.series if (s.name, s.measure) == (name, measure)), ())
 
 
-def wait_for_count(shop: Shop, kind: HistoryOf, name: str, measure: str) -> None:
+def wait_for_count(shop: Shop, kind: HistoryScope, name: str, measure: str) -> None:
     def is_counted() -> bool:
         return any(point > 0 for point in read_points(shop, kind, name, measure))
 
@@ -44,7 +44,7 @@ def wait_for_count(shop: Shop, kind: HistoryOf, name: str, measure: str) -> None
 def wait_until_idle(shop: Shop) -> None:
     """Wait for a rate of zero, as opposed to a gap."""
     eventually(
-        lambda: read_points(shop, HistoryOf.HOSTS, shop.host, "requests")[-2:] == (0, 0),
+        lambda: read_points(shop, HistoryScope.HOSTS, shop.host, "requests")[-2:] == (0, 0),
         WAIT_S,
         "no requests",
     )
@@ -71,7 +71,7 @@ def bad_canary(fault: str, timeout_s: float, verdict: str, site: Site, name: str
     if fault == "refusing":
         # The retry hides every failure from clients.
         assert {result.status for result in results} == {200}
-        wait_for_count(shop, HistoryOf.REVISIONS, f"{shop.name} revision 2", "errors")
+        wait_for_count(shop, HistoryScope.REVISIONS, f"{shop.name} revision 2", "errors")
         assert f"{shop.name} revision 2" in site.cluster.skep(
             "service", "stats", shop.name, "--since", "10m"
         )
@@ -117,8 +117,8 @@ def request_metrics(site: Site, name: str) -> None:
     assert shop.get("/events", "Accept: text/event-stream\r\n").status == 200
     assert shop.get("/hang", timeout_s=1.0).status == 0
     for protocol, measure in (("websocket", "requests"), ("sse", "requests"), ("http", "errors")):
-        wait_for_count(shop, HistoryOf.PROTOCOLS, f"{shop.host} {protocol}", measure)
-    latencies_s = read_points(shop, HistoryOf.HOSTS, shop.host, "p99")
+        wait_for_count(shop, HistoryScope.PROTOCOLS, f"{shop.host} {protocol}", measure)
+    latencies_s = read_points(shop, HistoryScope.HOSTS, shop.host, "p99")
     assert max(filter(math.isfinite, latencies_s)) < STREAM_S
 
 
@@ -138,7 +138,7 @@ def grpc_metrics(site: Site, name: str) -> None:
     assert shop.deploy("1", "grpc")[0] == 0
     wait_until_idle(shop)
     options = (("grpc.default_authority", shop.host), ("grpc.enable_http_proxy", 0))
-    series = (shop, HistoryOf.PROTOCOLS, f"{shop.host} grpc")
+    series = (shop, HistoryScope.PROTOCOLS, f"{shop.host} grpc")
     with grpc.insecure_channel(f"{site.routers[0]}:{HTTP_PORT}", options) as channel:
         echo: Callable[..., bytes] = channel.unary_unary("/Test/Echo")
         assert echo(b"ok", timeout=WAIT_S) == b"ok"

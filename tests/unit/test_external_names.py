@@ -4,9 +4,9 @@ The names are in `tests/data/external-names.txt`. After adding a name, update th
 
     python -m tests.unit.test_external_names
 
-That command does not remove or change a name without `--allow-removals`. To rename something in
-Python only, use `msgspec.field(name="old")` for a field, `tag="Old"` for a tagged struct, and
-`skep.domain.base.wire_name` for a gRPC message or enum.
+That command does not remove or change a name without `--allow-removals`. Stored and transmitted
+names are the Python names (see tests/unit/api/test_wire_names.py), so after a release, the fields
+of a message or row can no longer be renamed.
 
 Entries never contain Python module or class names. A type that has no external name is identified
 by its members, as in `{address:str port:int}`.
@@ -31,7 +31,7 @@ import msgspec
 from skep.api import descriptors
 from skep.api.methods import METHODS
 from skep.cli.parser import command_line
-from skep.domain.base import Struct, get_wire_name
+from skep.domain.base import Struct
 from skep.domain.options.option import Option
 from skep.manager.database.store.core.tables import TABLES
 from skep.stackfile.keys import Section
@@ -111,7 +111,7 @@ def format_type(annotation: Any, nested: list[Any]) -> str:
         is_union = origin in (typing.Union, type(int | str))
         return "|".join(sorted(set(parts))) if is_union else f"[{','.join(parts)}]"
     if annotation in descriptors.api_types():
-        return get_wire_name(annotation)
+        return str(annotation.__name__)
     if annotation in (int, float, bool, str, bytes, type(None)):
         return str(annotation.__name__).removesuffix("Type")
     nested.append(annotation)
@@ -120,16 +120,16 @@ def format_type(annotation: Any, nested: list[Any]) -> str:
 
 def list_grpc_names() -> Iterator[str]:
     for name, (request, response, streamed) in METHODS.items():
-        yield f"grpc {name} {get_wire_name(request)} {get_wire_name(response)} {streamed.value}"
+        yield f"grpc {name} {request.__name__} {response.__name__} {streamed.value}"
     for kind in descriptors.api_types():
-        name = get_wire_name(kind)
+        name = kind.__name__
         if issubclass(kind, Struct):
             yield f"message {name}"
             for number, field in zip(
                 descriptors.fields(kind), msgspec.structs.fields(kind), strict=True
             ):
                 encoding = format_type(field.type, [])
-                yield f"message {name}.{field.encode_name} {number.number} {encoding}"
+                yield f"message {name}.{field.name} {number.number} {encoding}"
         else:
             values = [*descriptors.enum_values(kind).items()][1:]
             for member, (constant, value) in zip(kind, values, strict=True):
@@ -156,8 +156,7 @@ def list_type_names() -> Iterator[str]:
         elif issubclass(kind, msgspec.Struct):
             config = kind.__struct_config__
             members = [
-                f"{index if config.array_like else field.encode_name}:"
-                + format_type(field.type, pending)
+                f"{index if config.array_like else field.name}:" + format_type(field.type, pending)
                 for index, field in enumerate(msgspec.structs.fields(kind))
             ]
             tag = [f"{config.tag_field}={config.tag}"] if config.tag is not None else []
@@ -167,7 +166,7 @@ def list_type_names() -> Iterator[str]:
             members = [f"{name}:{format_type(hint, pending)}" for name, hint in hints]
             yield f"struct {format_members(members)}"
     for table, row in TABLES.items():
-        yield f"table {table} {format_members(row.__struct_encode_fields__)}"
+        yield f"table {table} {format_members(row.__struct_fields__)}"
 
 
 def list_stack_file_names(value: object) -> Iterator[str]:

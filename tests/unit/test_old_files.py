@@ -87,7 +87,7 @@ def read_archive(directory: Path) -> dict[str, Any]:
 def to_plain_json(value: Any) -> Any:
     """Convert an object to JSON values, including fields that have their default."""
     if isinstance(value, msgspec.Struct):
-        names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
+        names = zip(value.__struct_fields__, value.__struct_fields__, strict=True)
         return {name: to_plain_json(getattr(value, field)) for name, field in names}
     if isinstance(value, dict):
         return {msgspec.to_builtins(key): to_plain_json(child) for key, child in value.items()}

@@ -20,7 +20,7 @@ import pytest
 from skep.api import codec
 from skep.api.codec import unwrap_type
 from skep.api.descriptors import api_types
-from skep.domain.base import Pairs, Struct, get_wire_name
+from skep.domain.base import Pairs, Struct
 from tests.support.domain import all_structs, minimal_instance
 from tests.unit.test_old_files import DATA, differences, to_plain_json
 
@@ -34,7 +34,7 @@ SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 def samples() -> Samples:
     """Return, for each type, a minimal object and enough full objects to cover every enum value."""
     return {
-        get_wire_name(kind): [
+        kind.__name__: [
             (codec.encode(sample), to_plain_json(sample))
             for sample in (
                 minimal_instance(kind),
@@ -83,7 +83,7 @@ def full(kind: type[Struct], variant: int = 0, parents: tuple[type, ...] = ()) -
 
 @pytest.mark.parametrize("file", sorted(DATA.glob("messages-*.xz")), ids=lambda path: path.name)
 def test_old_messages_decode_unchanged(file: Path) -> None:
-    kinds = {get_wire_name(kind): kind for kind in all_structs()}
+    kinds = {kind.__name__: kind for kind in all_structs()}
     old = msgspec.msgpack.decode(lzma.decompress(file.read_bytes()), type=Samples)
     changes = [
         difference
@@ -100,9 +100,9 @@ def test_current_release_has_samples_of_all_messages() -> None:
     advice = "run `python -m tests.unit.test_old_messages`"
     assert UNRELEASED.exists(), advice
     stored = msgspec.msgpack.decode(lzma.decompress(UNRELEASED.read_bytes()), type=Samples)
-    assert {get_wire_name(kind) for kind in api_types() if issubclass(kind, Struct)} <= set(
-        stored
-    ), advice
+    assert {kind.__name__ for kind in api_types() if issubclass(kind, Struct)} <= set(stored), (
+        advice
+    )
 
 
 if __name__ == "__main__":

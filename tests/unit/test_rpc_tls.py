@@ -126,7 +126,7 @@ def test_client_is_told_that_its_certificate_expired(tmp_path: Path) -> None:
     async def test() -> None:
         async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
             error = await expect_rejection(
-                address, identities.credentials(Role.ADMIN, "anna", life_s=-5)
+                address, identities.credentials(Role.ADMIN, "anna", lifetime_s=-5)
             )
             assert (
                 f"{address}: the certificate of admin anna has expired according to"
@@ -142,7 +142,7 @@ def test_error_mentions_possible_rejection_of_locally_valid_certificate(tmp_path
 
     async def test() -> None:
         async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
-            anna = identities.credentials(Role.ADMIN, "anna", life_s=-5)
+            anna = identities.credentials(Role.ADMIN, "anna", lifetime_s=-5)
             anna.metadata = replace(anna.metadata, expires_at_ns=time.time_ns() + SECOND_NS * 1000)
             error = await expect_rejection(address, anna)
             assert "it may be rejecting the certificate of admin anna" in error.message
@@ -154,7 +154,7 @@ def test_expired_server_certificate_suggests_checking_local_clock(tmp_path: Path
     identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with serve(identities.credentials(Role.MANAGER, "m1", life_s=-5)) as address:
+        async with serve(identities.credentials(Role.MANAGER, "m1", lifetime_s=-5)) as address:
             error = await expect_rejection(address, identities.credentials(Role.ADMIN, "anna"))
             assert "check this machine's clock" in error.message
 

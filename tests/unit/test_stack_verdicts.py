@@ -200,7 +200,7 @@ def test_front_ends_agree(shell: Shell, cluster: InProcessCluster, situation: Si
 
     (row,) = shell.rows("stack ls")
     assert (row["verdict"], row["warnings"]) == (view.verdict.value, warning_lines(view))
-    assert row["is_well"] == (view.status is StackStatus.CONVERGED)
+    assert row["is_healthy"] == (view.status is StackStatus.CONVERGED)
 
     document = read_web_ui(cluster)
     assert (document["verdict"], document["look"]) == (view.verdict.value, status_line(view)[0])

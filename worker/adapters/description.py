@@ -31,7 +31,7 @@ from skep.domain.host_networks import (
     format_addresses,
     format_routes,
 )
-from skep.domain.messages.attach import FactsRequest, FactsResponse
+from skep.domain.messages.attach import GetAttributesRequest, GetAttributesResponse
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.spec.service import DOCKER
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-METHOD = "skep.v1.Attach/Facts"
+METHOD = "skep.v1.Netproxy/GetAttributes"
 NETWORK_NOTE = "network.plane"
 MOUNT_TABLE = Path("/proc/self/mountinfo")
 RECORDS_NOTE = "records.unreadable"
@@ -336,8 +336,8 @@ async def watch_network(
 
 
 async def _query_netproxy(channel: Channel, deadline_s: float) -> Pairs:
-    data = await channel.call(METHOD, codec.encode(FactsRequest()), deadline_s=deadline_s)
-    return codec.decode(FactsResponse, data).attributes
+    data = await channel.call(METHOD, codec.encode(GetAttributesRequest()), deadline_s=deadline_s)
+    return codec.decode(GetAttributesResponse, data).attributes
 
 
 async def docker_notes(engine: DockerEngine, previous: Pairs = ()) -> DockerNotes:

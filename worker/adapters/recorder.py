@@ -28,7 +28,7 @@ from skep.worker.images.managers import ManagerClient
 
 log = logging.getLogger(__name__)
 
-REPORT = "History/Report"
+REPORT = "History/ReportHistory"
 MAX_BUFFERED_BATCHES = 3600 // STEP_S
 # Reporting each sample separately would cost more than collecting it.
 MIN_BATCHES_PER_REPORT = 2

@@ -59,7 +59,7 @@ class SetAssembler:
             files=tuple(file for part in frames for file in part.files),
             files_removed=tuple(id_ for part in frames for id_ in part.files_removed),
             logins=tuple(login for part in frames for login in part.logins),
-            has_logins=any(part.has_logins for part in frames),
+            has_credentials=any(part.has_credentials for part in frames),
         )
 
 

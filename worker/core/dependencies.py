@@ -31,7 +31,7 @@ class DeferredCalls:
         """Process an assignment set, and return its dependency update, if any."""
         is_complete_set = change.kind is AssignmentKind.COMPLETE
         self.is_complete |= is_complete_set
-        has_changes = bool(change.files or change.files_removed) or change.has_logins
+        has_changes = bool(change.files or change.files_removed) or change.has_credentials
         if not has_changes and not (is_complete_set and self._has_any):
             return []
         self._has_any = True

@@ -32,7 +32,7 @@ class Dependencies:
         for id_ in change.files_removed:
             self.files.pop(id_, None)
         self.files.update({file.id: file for file in change.files})
-        if change.has_logins:
+        if change.has_credentials:
             self.logins = {login.server: login for login in change.logins}
 
     def clear(self) -> None:

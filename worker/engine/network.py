@@ -15,18 +15,18 @@ from skep.api import codec
 from skep.domain.base import ServiceId, TaskId
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.messages.attach import (
-    AttachDone,
+    AttachmentResult,
     AttachRequest,
     AttachResponse,
-    BusyRequest,
-    BusyResponse,
+    CheckBusyRequest,
+    CheckBusyResponse,
     DetachRequest,
-    HoldRequest,
-    RouterPortsRequest,
-    RouterPortsResponse,
+    GetTrafficRequest,
+    GetTrafficResponse,
+    HoldTasksRequest,
+    SetRouterPortsRequest,
+    SetRouterPortsResponse,
     TrafficCount,
-    TrafficRequest,
-    TrafficResponse,
 )
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
@@ -43,7 +43,7 @@ from skep.runtime.env import Channel, Env
 log = logging.getLogger(__name__)
 
 KERNEL = "kernel"
-_METHOD = "skep.v1.Attach/"
+_METHOD = "skep.v1.Netproxy/"
 # Attaching normally takes milliseconds. A slower netproxy is unhealthy, and the call is retried.
 CALL_DEADLINE_S = 5.0
 # Maximum time that detaching may delay a task's exit. Anything still attached is detached later.
@@ -153,12 +153,12 @@ class TaskNetwork:
         """
         if not (self._address and is_router(spec)):
             return
-        request = RouterPortsRequest(ports=ports_of(spec))
+        request = SetRouterPortsRequest(ports=ports_of(spec))
         try:
-            data = await self._call("RouterPorts", codec.encode(request), CALL_DEADLINE_S)
+            data = await self._call("SetRouterPorts", codec.encode(request), CALL_DEADLINE_S)
         except CallError as error:
             raise Retryable(f"netproxy: {error.message}") from error
-        if problem := codec.decode(RouterPortsResponse, data).problem:
+        if problem := codec.decode(SetRouterPortsResponse, data).problem:
             raise Retryable(problem)
 
     async def detach(self, task_id: TaskId) -> None:
@@ -185,12 +185,12 @@ class TaskNetwork:
         Gives up if netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if the
         node has no netproxy.
         """
-        request = codec.encode(BusyRequest(task_id=task.id, address=task.address))
+        request = codec.encode(CheckBusyRequest(task_id=task.id, address=task.address))
         last_response_at = self._env.now()
         while self._env.now() - last_response_at < UNRESPONSIVE_TIMEOUT_S:
             try:
-                data = await self._call("Busy", request, UNRESPONSIVE_TIMEOUT_S)
-                if not codec.decode(BusyResponse, data).is_busy:
+                data = await self._call("CheckBusy", request, UNRESPONSIVE_TIMEOUT_S)
+                if not codec.decode(CheckBusyResponse, data).is_busy:
                     return
                 last_response_at = self._env.now()
             except CallError as error:
@@ -205,11 +205,13 @@ class TaskNetwork:
         if not self._address:
             return ()
         try:
-            data = await self._call("Traffic", codec.encode(TrafficRequest()), CALL_DEADLINE_S)
+            data = await self._call(
+                "GetTraffic", codec.encode(GetTrafficRequest()), CALL_DEADLINE_S
+            )
         except CallError as error:
             log.debug("traffic counted=no why=%r", error.message)
             return ()
-        response = codec.decode(TrafficResponse, data)
+        response = codec.decode(GetTrafficResponse, data)
         return response.counts + response.details
 
     async def router_counters(self, service_ids: tuple[ServiceId, ...]) -> RouterCounters | None:
@@ -258,9 +260,9 @@ class TaskNetwork:
             async with self._lock:
                 self._must_hold = False
                 try:
-                    request = codec.encode(HoldRequest(task_ids=tuple(sorted(self._live))))
-                    data = await self._call("Hold", request, CALL_DEADLINE_S)
-                    unknown = codec.decode(AttachDone, data).unknown
+                    request = codec.encode(HoldTasksRequest(task_ids=tuple(sorted(self._live))))
+                    data = await self._call("HoldTasks", request, CALL_DEADLINE_S)
+                    unknown = codec.decode(AttachmentResult, data).unknown
                 except CallError as error:
                     self._must_hold = True
                     unknown = ()

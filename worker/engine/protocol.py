@@ -10,8 +10,6 @@ import enum
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-import msgspec
-
 from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
@@ -58,7 +56,7 @@ class Started(Struct, frozen=True, kw_only=True):
     """Information about a started task."""
 
     pid: int
-    started_at_ns: int = msgspec.field(name="started_ns")
+    started_at_ns: int
     health: HealthCheck | None = None
     """If set, the effective health check, which merges the spec's and the image's checks."""
     container_id: bytes = b""
@@ -70,7 +68,7 @@ class Exit(Struct, frozen=True, kw_only=True):
 
     exit_code: int
     """Exit code, or 128 plus the signal number if the task was killed by a signal."""
-    finished_at_ns: int = msgspec.field(name="ended_ns")
+    finished_at_ns: int
     reason: str = ""
     """User-facing explanation of the exit."""
     is_interrupted: bool = False
@@ -127,7 +125,7 @@ class LogQuery(Struct, frozen=True, kw_only=True):
     """Skip lines older than this wall time."""
     position: str = ""
     """Resume after an earlier reader's position. Overrides `tail` and `since_ns`."""
-    follow: bool = msgspec.field(default=False, name="is_follow")
+    follow: bool = False
 
 
 class LogChunk(Struct, frozen=True, kw_only=True):
@@ -285,7 +283,7 @@ class HookRun(Struct, frozen=True, kw_only=True):
     name: str
     """Unique name of the hook within the task, such as "post_start.1"."""
     hook: Hook
-    is_pre_start: bool = msgspec.field(default=False, name="is_before")
+    is_pre_start: bool = False
     """Whether the hook runs before the task's main process rather than alongside it."""
     is_confined: bool = False
     """Whether the hook is subject to deployer restrictions.

@@ -30,7 +30,7 @@ class ManagerClient:
         self._address = ""
 
     async def call(self, method: str, request: Struct, response_type: type[A]) -> A:
-        """Call a method such as "Images/Locate" and return its response.
+        """Call a method such as "Images/LocateImage" and return its response.
 
         Raises CallError on failure.
         """

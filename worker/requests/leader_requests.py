@@ -63,8 +63,8 @@ class LeaderRequests:
         """
         if message.logs is not None:
             self.logs.start(address, message.logs)
-        elif message.logs_cancelled is not None:
-            self.logs.running.cancel(message.logs_cancelled.stream_id)
+        elif message.logs_canceled is not None:
+            self.logs.running.cancel(message.logs_canceled.stream_id)
         elif message.exec is not None:
             self._execs.start(address, message.exec)
         elif (request := message.image) is not None:

@@ -22,7 +22,7 @@ from skep.runtime.env import CallHandler, Env
 
 log = logging.getLogger(__name__)
 
-METHOD = "skep.v1.People/ReportAudit"
+METHOD = "skep.v1.Users/ReportAudit"
 # Wait briefly to batch concurrent calls, then write a bounded batch every few seconds.
 BATCH_DELAY_S = 0.2
 FLUSH_INTERVAL_S = 5.0

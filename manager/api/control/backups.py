@@ -7,18 +7,18 @@ from dataclasses import dataclass
 
 from skep.api import codec
 from skep.domain.base import ClusterId
-from skep.domain.messages.managers import BackupHead, BackupPart, BackupRequest
+from skep.domain.messages.managers import BackupChunk, BackupClusterRequest, BackupHeader
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.store.store import Store
 from skep.manager.workloads.authorization.core.audit import RecordCall
 from skep.runtime.env import Env, Stream, StreamHandler
 
-METHOD = "skep.v1.Control/Backup"
+METHOD = "skep.v1.Control/BackupCluster"
 
 
 @dataclass(eq=False)
 class Backups:
-    """Serves Control/Backup."""
+    """Serves Control/BackupCluster."""
 
     env: Env
     store: Store
@@ -31,18 +31,20 @@ class Backups:
         return leader.stream_handlers(METHOD, self._serve)
 
     async def _serve(self, stream: Stream, frame: bytes, _: object) -> None:
-        codec.decode(BackupRequest, frame)
+        codec.decode(BackupClusterRequest, frame)
         await catch_up(self.store)
         self.note(METHOD, "", "")
-        head = BackupHead(
+        head = BackupHeader(
             cluster_id=self.cluster_id,
             version=self.store.version,
             wall_ns=self.store.wall_ns,
             release=self.release,
         )
         # The snapshot stays consistent, no matter how slowly the client reads it.
-        chunks = (BackupPart(chunk=piece) for piece in self.store.snapshot())
-        for part in itertools.chain((BackupPart(head=head),), chunks, (BackupPart(is_last=True),)):
+        chunks = (BackupChunk(chunk=piece) for piece in self.store.snapshot())
+        for part in itertools.chain(
+            (BackupChunk(head=head),), chunks, (BackupChunk(is_last=True),)
+        ):
             await stream.send(codec.encode(part))
             # Yield, so that a fast client cannot monopolize the event loop.
             await self.env.clock.sleep(0)

@@ -285,18 +285,19 @@ class IdentityService:
     ) -> GetJoinTokenResponse:
         role = Role.MANAGER if request.role is NodeRole.MANAGER else Role.WORKER
         current_key = self._authority().join_key(role)
-        life_s = current_key.life_s if request.life_s is None else request.life_s
-        if not request.rotate and life_s != current_key.life_s:
+        lifetime_s = current_key.lifetime_s if request.lifetime_s is None else request.lifetime_s
+        if not request.rotate and lifetime_s != current_key.lifetime_s:
             raise Rejected(
-                "life_s: the lifetime can be changed only when rotating the token", field="life_s"
+                "lifetime_s: the lifetime can be changed only when rotating the token",
+                field="lifetime_s",
             )
-        if life_s and life_s < MIN_TOKEN_TTL_S:
+        if lifetime_s and lifetime_s < MIN_TOKEN_TTL_S:
             raise Rejected(
-                f"life_s: the token lifetime must be at least {MIN_TOKEN_TTL_S} seconds",
-                field="life_s",
+                f"lifetime_s: the token lifetime must be at least {MIN_TOKEN_TTL_S} seconds",
+                field="lifetime_s",
             )
         if request.rotate or _expires_at_ns(current_key) <= self.env.wall():
-            lifetime, ids = Lifetime(self.store.wall_ns, life_s), self.env.ids
+            lifetime, ids = Lifetime(self.store.wall_ns, lifetime_s), self.env.ids
             await self._change_authority(
                 lambda authority: authorities.with_new_join_key(authority, role, lifetime, ids)
             )
@@ -306,7 +307,7 @@ class IdentityService:
         return GetJoinTokenResponse(
             token=token.text,
             managers=self.leader.managers,
-            expires_at_ns=_expires_at_ns(key) if key.life_s else None,
+            expires_at_ns=_expires_at_ns(key) if key.lifetime_s else None,
             mesh_mtu=read_mesh_mtu(self.store.tables),
         )
 

@@ -14,7 +14,7 @@ from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard
 from skep.runtime.env import CallHandler, Env
 
-CREATE, USE = "skep.v1.People/CreatePageLink", "skep.v1.People/UsePageLink"
+CREATE, USE = "skep.v1.Users/CreateLoginLink", "skep.v1.Users/UseLoginLink"
 # Long enough to copy the link to another device, but short enough to limit reuse from a history
 # list.
 TTL_S = 5 * 60
@@ -23,7 +23,7 @@ LINKS_LIMIT = 100
 
 
 class LoginLinks:
-    """Handlers that create and redeem login links (see proto/skep/v1/people.proto)."""
+    """Handlers that create and redeem login links (see proto/skep/v1/users.proto)."""
 
     def __init__(self, env: Env, leader: LeaderClient, note: RecordCall = discard) -> None:
         self._env = env
@@ -55,7 +55,7 @@ class LoginLinks:
             del self._links[user_tokens[0]]
         self._links[token] = (now + TTL_S, caller)
         self._note(CREATE, "", "")
-        return codec.encode(LoginLink(token=token, life_s=TTL_S))
+        return codec.encode(LoginLink(token=token, lifetime_s=TTL_S))
 
     async def _use(self, data: bytes) -> bytes:
         token = codec.decode(UseLoginLinkRequest, data).token

@@ -18,12 +18,12 @@ from skep.domain.base import NodeId, Struct
 from skep.domain.identity import FORWARDED, Role
 from skep.domain.messages.managers import (
     AddManagerRequest,
+    ChangeManagersResponse,
+    GetManagerMetricsRequest,
     ListManagersRequest,
     ListManagersResponse,
     ManagerElection,
     ManagerMetrics,
-    ManagerMetricsRequest,
-    ManagersChanged,
     RemoveManagerRequest,
     TransferLeadershipRequest,
 )
@@ -44,7 +44,7 @@ from skep.manager.workloads.authorization.core.audit import RecordCall, discard
 from skep.runtime.env import CallHandler, Env
 
 CONTROL = "skep.v1.Control"
-METRICS_METHOD = "skep.v1.Managers/Figures"
+METRICS_METHOD = "skep.v1.Managers/GetManagerMetrics"
 # A healthy manager responds within milliseconds. An unresponsive one must not delay the list.
 METRICS_DEADLINE_S = 1.0
 FORWARD_DEADLINE_S = 3.0
@@ -128,7 +128,7 @@ class Managers:
         )
 
     async def _fetch_metrics(self, member: Member) -> ManagerMetrics | None:
-        request = codec.encode(ManagerMetricsRequest())
+        request = codec.encode(GetManagerMetricsRequest())
         try:
             response = await self._leader.call(
                 member.control_address, METRICS_METHOD, request, deadline_s=METRICS_DEADLINE_S
@@ -138,7 +138,7 @@ class Managers:
             return None
 
     async def _report_metrics(self, data: bytes) -> bytes:
-        codec.decode(ManagerMetricsRequest, data)
+        codec.decode(GetManagerMetricsRequest, data)
         return codec.encode(self._collect_metrics())
 
     def _collect_metrics(self) -> ManagerMetrics:
@@ -174,7 +174,7 @@ class Managers:
             request = codec.decode(kind, data)
             await change_members(apply(request))
             self._note(method, getattr(request, "name", ""), "")
-            return codec.encode(ManagersChanged())
+            return codec.encode(ChangeManagersResponse())
 
         return self._leader.call_handlers(method, handle, deadline_s=FORWARD_DEADLINE_S)
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from skep.domain import stackstatus
-from skep.domain.base import Struct, get_wire_name, replace
+from skep.domain.base import Struct, replace
 from skep.domain.identity import current_caller
 from skep.domain.messages import control
 from skep.domain.messages import files as filecalls
@@ -102,13 +102,13 @@ class Reads:
                 self._get_unlock_key,
                 self._get_storage,
             ),
-            "skep.v1.People": (self._list_users, self._list_audit, self._get_rights),
+            "skep.v1.Users": (self._list_users, self._list_audit_entries, self._get_permissions),
         }
 
     async def redact(self, response: S) -> S:
         """Redact a response for the current caller, periodically yielding to the event loop."""
         redactor = Redactor(self._tables, current_caller.get())
-        if redactor.scope is None or not get_wire_name(type(response)).startswith("List"):
+        if redactor.scope is None or not type(response).__name__.startswith("List"):
             return redactor.apply(response)
         lists: dict[str, tuple[Struct, ...]] = {}
         for name in response.__struct_fields__:
@@ -167,10 +167,12 @@ class Reads:
         usages = tuple(self._owners.now().usages(self._tables))
         return people.ListUsersResponse(users=tuple(users), version=self._version, usages=usages)
 
-    def _list_audit(self, request: people.ListAuditRequest) -> people.ListAuditResponse:
+    def _list_audit_entries(
+        self, request: people.ListAuditEntriesRequest
+    ) -> people.ListAuditEntriesResponse:
         return audit.list_entries(self._tables, request, self._version)
 
-    def _get_rights(self, request: people.GetPermissionsRequest) -> people.Permissions:
+    def _get_permissions(self, request: people.GetPermissionsRequest) -> people.Permissions:
         caller = current_caller.get()
         if request.service:
             service = find(self._tables, Service, request.service)

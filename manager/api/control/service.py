@@ -1,4 +1,4 @@
-"""Implements the `skep.v1.Control` and `skep.v1.People` services: mutations and reads.
+"""Implements the `skep.v1.Control` and `skep.v1.Users` services: mutations and reads.
 
 The leader serves all calls. Other managers forward calls to it, except for reads that allow stale
 data.
@@ -113,7 +113,7 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         cluster.update_cluster,
         storage.enable_storage,
     ),
-    "skep.v1.People": (
+    "skep.v1.Users": (
         users.create_user,
         users.rotate_user,
         users.set_quota,
@@ -132,7 +132,7 @@ class _MustWait(Exception):
 
 
 class Control:
-    """Handlers for the control API (see proto/skep/v1/control.proto and people.proto)."""
+    """Handlers for the control API (see proto/skep/v1/control.proto and users.proto)."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -250,7 +250,7 @@ class Control:
                     if change is not users.renew_user:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
-                    if isinstance(response, DeployStackResponse) and not request.is_rollback:
+                    if isinstance(response, DeployStackResponse) and not request.rollback:
                         stack = tx.get(Stack, response.stack.id)
                         assert stack is not None, response
                         return replace(response, stack=stack_updates.hold_back(tx, stack))

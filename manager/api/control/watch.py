@@ -53,7 +53,7 @@ class _Watcher:
 
     kinds: frozenset[type[Object]]
     """The row types being watched."""
-    is_batched: bool
+    batch_events: bool
     position: int
     """The version up to which all changes have been sent."""
     wake: asyncio.Event
@@ -93,7 +93,7 @@ class Watches:
         user = _limited_user()
         rank = sum(existing.user == user for existing in self._watchers) if user else 0
         wake = asyncio.Event()
-        watcher = _Watcher(kinds, request.is_batched, position, wake, user, rank)
+        watcher = _Watcher(kinds, request.batch_events, position, wake, user, rank)
         # The watcher may need to catch up on earlier changes.
         watcher.wake.set()
         self._watchers.add(watcher)
@@ -141,7 +141,7 @@ class Watches:
                     await stream.send(codec.encode(WatchEvent(version=version, is_resync=True)))
                     continue
                 matching = (change for change in changes if type(change.row) in watcher.kinds)
-                batches = _batches(matching, MAX_EVENTS_PER_FRAME if watcher.is_batched else 1)
+                batches = _batches(matching, MAX_EVENTS_PER_FRAME if watcher.batch_events else 1)
                 async for batch in with_pauses(self._env, batches):
                     await stream.send(self._frame(watcher, batch))
                 continue
@@ -157,7 +157,7 @@ class Watches:
         first_change, frame = self._frames.get(key, (None, b""))
         if first_change is not batch[0]:
             event, *more = map(_event, batch)
-            frame = codec.encode(redactor.apply(replace(event, more=tuple(more))))
+            frame = codec.encode(redactor.apply(replace(event, batch=tuple(more))))
             self._frames[key] = batch[0], frame
             if len(self._frames) > FRAME_CACHE_SIZE:
                 del self._frames[next(iter(self._frames))]

@@ -26,7 +26,7 @@ from skep.manager.workloads.resources.core.find import find
 from skep.runtime.env import CallHandler, Env
 
 METHOD = "skep.v1.Control/DiagnoseNetwork"
-PART_METHOD = "skep.v1.Managers/Diagnose"
+PART_METHOD = "skep.v1.Managers/DiagnoseNetproxies"
 # Long enough to read the kernel's tables and probe a dozen endpoints, but short enough that a hung
 # netproxy does not stall the call.
 NETPROXY_TIMEOUT_S = 4.0

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.base import get_wire_name, replace
+from skep.domain.base import replace
 from skep.domain.messages import control, files, joining
-from skep.domain.messages.autolock import AutolockSet, SetAutolockRequest
+from skep.domain.messages.autolock import SetAutolockRequest, SetAutolockResponse
 from skep.domain.options.docker import service_from_docker
 from skep.domain.options.values import BadValue
 from skep.domain.rows.nodes import Availability, Node, NodeRole
@@ -227,7 +227,7 @@ class WriteHandlers:
 
         Configs and secrets are immutable.
         """
-        method = f"Create{get_wire_name(kind)}"
+        method = f"Create{kind.__name__}"
         spec_of = requests.config_spec if kind is Config else requests.secret_spec
 
         async def update(request: Request, ref: str) -> Response:
@@ -236,7 +236,7 @@ class WriteHandlers:
             # Check ownership first, because the comparison would let a caller guess the secret.
             self._context.check_owner(method, row)
             if not requests.is_unchanged(row, spec_of(request.object())):
-                kind_name = get_wire_name(kind).lower()
+                kind_name = kind.__name__.lower()
                 raise Rejected(
                     f"{kind_name} {row.name} is immutable; create a new one with a different name "
                     "and update the service to use it"
@@ -314,9 +314,9 @@ class WriteHandlers:
         rotate_key = request.flag("rotateManagerUnlockKey")
         if change.autolock is not None or rotate_key:
             autolock = SetAutolockRequest(
-                request_id=self._new_id(), is_on=change.autolock is not False, rotate=rotate_key
+                request_id=self._new_id(), enabled=change.autolock is not False, rotate=rotate_key
             )
-            await self._call(f"{CONTROL}SetAutolock", autolock, AutolockSet)
+            await self._call(f"{CONTROL}SetAutolock", autolock, SetAutolockResponse)
         return Response()
 
     async def _reject_membership(self, request: Request, _: str) -> Response:

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.base import get_wire_name
 from skep.domain.messages import joining
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.rows.nodes import Node, NodeRole
@@ -87,7 +86,7 @@ class ReadHandlers:
         return self._context.tables
 
     async def _select_rows(self, kind: type[Object], request: Request) -> list[Any]:
-        await self._context.authorize(f"List{get_wire_name(kind)}s")
+        await self._context.authorize(f"List{kind.__name__}s")
         if kind is Node:
             await self._context.reachability.refresh()
         filters = parse_filters(request.query.get("filters", ""))
@@ -102,7 +101,7 @@ class ReadHandlers:
 
     def _get_handler(self, kind: type[Object]) -> Handler:
         async def get(request: Request, ref: str) -> Response:
-            await self._context.authorize(f"Get{get_wire_name(kind)}")
+            await self._context.authorize(f"Get{kind.__name__}")
             row = resolve(self._tables, kind, ref)
             return Response(body=self._caches[kind].encode(row))
 

@@ -11,7 +11,7 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.base import SECOND_NS, pairs, replace
-from skep.domain.messages.logs import LogEvent, LogsRequest, LogStream
+from skep.domain.messages.logs import LogEvent, LogStream, ReadLogsRequest
 from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, Rejected
 from skep.manager.api.dockerapi.context import CONTROL, Context
@@ -57,7 +57,7 @@ class StreamHandlers:
         await self._context.authorize("GetService")
         service = resolve(self._context.tables, Service, ref)
         is_raw = service.spec.task.run.container.is_tty
-        return await self._logs(request, LogsRequest(services=(service.id,)), is_raw=is_raw)
+        return await self._logs(request, ReadLogsRequest(services=(service.id,)), is_raw=is_raw)
 
     async def _task_logs(self, request: Request, ref: str) -> Response:
         await self._context.authorize("GetTask")
@@ -70,9 +70,11 @@ class StreamHandlers:
     async def _logs_of_task(self, task: Task, request: Request) -> Response:
         service = self._context.tables.get(Service, task.service_id)
         is_raw = service is not None and service.spec.task.run.container.is_tty
-        return await self._logs(request, LogsRequest(tasks=(task.id,)), is_raw=is_raw)
+        return await self._logs(request, ReadLogsRequest(tasks=(task.id,)), is_raw=is_raw)
 
-    async def _logs(self, request: Request, logs_request: LogsRequest, *, is_raw: bool) -> Response:
+    async def _logs(
+        self, request: Request, logs_request: ReadLogsRequest, *, is_raw: bool
+    ) -> Response:
         streams = {
             stream
             for stream, name in ((LogStream.STDOUT, "stdout"), (LogStream.STDERR, "stderr"))
@@ -107,12 +109,12 @@ class StreamHandlers:
 
         return Response(content_type=RAW_STREAM if is_raw else MULTIPLEXED_STREAM, chunks=chunks())
 
-    async def _log_events(self, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
+    async def _log_events(self, request: ReadLogsRequest) -> AsyncGenerator[LogEvent, None]:
         """Yield log events, resuming after leader changes. The first event may have no lines."""
         positions: dict[str, str] = {}
         failures = 0
         while True:
-            stream = self._context.channel.open(f"{CONTROL}Logs")
+            stream = self._context.channel.open(f"{CONTROL}ReadLogs")
             try:
                 await stream.send(codec.encode(replace(request, positions=pairs(positions))))
                 while (data := await stream.receive()) is not None:

@@ -26,7 +26,7 @@ from skep.manager.api.dockerapi.core.stats import stats_object
 from skep.manager.api.dockerapi.messages import TAR, Request, Response, json_response
 from skep.runtime.chunks import coalesce_chunks
 
-OBSERVE = "skep.v1.Execution/Observe"
+OBSERVE = "skep.v1.Execution/ObserveTask"
 COPY = "skep.v1.Execution/Copy"
 FILE_HEADER = "X-Docker-Container-Path-Stat"
 """The response header that carries the metadata of a copied file."""

@@ -22,7 +22,7 @@ from skep.manager.api.dockerapi.core.volumes import (
 )
 from skep.manager.api.dockerapi.messages import Request, Response, json_response
 
-VOLUME_METHOD = "skep.v1.Execution/Volume"
+VOLUME_METHOD = "skep.v1.Execution/AccessVolume"
 # Prune skips objects that turn out to be in use, belong to someone else, or are already gone.
 _SKIPPED_CODES = frozenset((Code.FAILED_PRECONDITION, Code.PERMISSION_DENIED, Code.NOT_FOUND))
 

@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from skep.api import codec
 from skep.domain.base import ClusterId
 from skep.domain.identity import current_caller
-from skep.domain.messages.logs import LogsRequest
+from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.messages.session import (
     LOGS_FORMAT,
     LeaderMessage,
     LogMessage,
     LogPage,
-    LogsCancelled,
+    LogsCanceled,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
@@ -39,7 +39,7 @@ from skep.runtime.env import Env, Stream, StreamHandler
 
 log = logging.getLogger(__name__)
 
-METHOD = "skep.v1.Control/Logs"
+METHOD = "skep.v1.Control/ReadLogs"
 PUBLISH = "skep.v1.Workers/PublishLogs"
 
 # Each reader buffers a page or two per node: about 400 MiB in the worst case with a hundred nodes.
@@ -83,7 +83,7 @@ def poll_interval(poll_duration_s: float) -> float:
 
 
 class LogBroker:
-    """Serves Control/Logs and Workers/PublishLogs."""
+    """Serves Control/ReadLogs and Workers/PublishLogs."""
 
     def __init__(
         self,
@@ -108,11 +108,11 @@ class LogBroker:
     # ------------------------------------------------------------------------------- clients
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
-        request = codec.decode(LogsRequest, frame)
+        request = codec.decode(ReadLogsRequest, frame)
         with self._readers.acquire():
             await self._read(stream, request, sessions)
 
-    async def _read(self, stream: Stream, request: LogsRequest, sessions: Dispatcher) -> None:
+    async def _read(self, stream: Stream, request: ReadLogsRequest, sessions: Dispatcher) -> None:
         await catch_up(self._store)
         selection = select(self._store.tables, request)
         user = limited_user(self._store.tables, current_caller.get())
@@ -185,9 +185,9 @@ class LogBroker:
                 self._cancel(sessions, request)
 
     def _cancel(self, sessions: Dispatcher, request: NodeRequest) -> None:
-        cancelled = LogsCancelled(stream_id=request.message.stream_id)
+        cancelled = LogsCanceled(stream_id=request.message.stream_id)
         if sessions.session_of(request.node_id) == request.session_id and request.pending_tasks:
-            sessions.send(request.node_id, LeaderMessage(logs_cancelled=cancelled))
+            sessions.send(request.node_id, LeaderMessage(logs_canceled=cancelled))
 
     def _end(self, stream_id: str) -> None:
         pending = self._streams.pop(stream_id, None)

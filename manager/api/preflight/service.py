@@ -38,7 +38,7 @@ from skep.runtime.env import CallHandler, Env
 
 CHECK_JOIN = "skep.v1.Identity/CheckJoin"
 CHECK_PROMOTION = "skep.v1.Identity/CheckPromotion"
-EXCHANGE = "skep.v1.Managers/Exchange"
+EXCHANGE = "skep.v1.Managers/ExchangeProbes"
 NETPROXY_TIMEOUT_S = EXCHANGE_S + 2.0
 MANAGER_DEADLINE_S = NETPROXY_TIMEOUT_S + 1.0
 # Each exchange takes `EXCHANGE_S`, so a manager admits eight joining machines per second.

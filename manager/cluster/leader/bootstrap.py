@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.rows.authority import Authority
-from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX, Cluster, ProcessUse
+from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX, Cluster, ProcessPolicy
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.manager.database.raft.core.members import Members
@@ -56,7 +56,7 @@ def bootstrap_cluster(tx: Transaction, config: ManagerConfig) -> None:
                 address_pools=config.address_pools,
                 default_engine=config.default_engine,
                 # If containers are available, non-admins do not need to run host processes.
-                processes=ProcessUse.ADMINS if has_containers else ProcessUse.DEPLOYERS,
+                processes=ProcessPolicy.ADMINS if has_containers else ProcessPolicy.DEPLOYERS,
                 subnet_prefix=config.subnet_prefix,
                 mesh_mtu=config.mesh_mtu,
                 initial_routes=config.initial_routes,

@@ -25,7 +25,7 @@ from skep.runtime.env import CallHandler, Env, Timer
 
 log = logging.getLogger(__name__)
 
-METHOD = "skep.v1.Managers/Report"
+METHOD = "skep.v1.Managers/ReportStatus"
 PERIOD_S = 1.0
 CALL_DEADLINE_S = 1.0
 

@@ -17,8 +17,8 @@ from skep.domain.messages.execution import ExecMessage, ExecOutput, ExecSpec, Ex
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
+    GetImageNeedsRequest,
     ImageNeeds,
-    ImageNeedsRequest,
     ImageReport,
     ImageReportResponse,
     ImageSources,
@@ -233,11 +233,11 @@ class ImageHandlers:
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers, keyed by method name."""
         return {
-            **self._method("Locate", self._locate),
+            **self._method("LocateImage", self._locate),
             **self._method("LocatePulled", self._locate_pulled),
             **self._method("CheckReader", self._check_reader),
-            **self._method("Report", self._report),
-            **self._method("Needs", self._needs),
+            **self._method("ReportImage", self._report),
+            **self._method("GetImageNeeds", self._needs),
         }
 
     def _method(
@@ -267,7 +267,7 @@ class ImageHandlers:
         return peers.pulled_sources(self.store.tables, digest, node_id)
 
     async def _needs(self, data: bytes, node_id: str) -> ImageNeeds:
-        return image_needs(self.store.tables, codec.decode(ImageNeedsRequest, data).references)
+        return image_needs(self.store.tables, codec.decode(GetImageNeedsRequest, data).references)
 
     async def _check_reader(self, data: bytes, node_id: str) -> CheckReaderResponse:
         request = codec.decode(CheckReaderRequest, data)

@@ -30,13 +30,13 @@ from skep.runtime.env import Stream, StreamHandler
 
 log = logging.getLogger(__name__)
 
-OBSERVE = "skep.v1.Execution/Observe"
+OBSERVE = "skep.v1.Execution/ObserveTask"
 COPY = "skep.v1.Execution/Copy"
 
 
 @dataclass(eq=False)
 class TaskOperations:
-    """Serves Execution/Observe and Execution/Copy."""
+    """Serves Execution/ObserveTask and Execution/Copy."""
 
     execs: ExecProxy
 

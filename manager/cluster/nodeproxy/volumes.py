@@ -50,13 +50,13 @@ from skep.runtime.env import Env, Stream, StreamHandler
 
 log = logging.getLogger(__name__)
 
-METHOD = "skep.v1.Execution/Volume"
+METHOD = "skep.v1.Execution/AccessVolume"
 UNLOCK_RETRY_S = 1.0
 
 
 @dataclass(eq=False)
 class VolumeOperations:
-    """Serves Execution/Volume."""
+    """Serves Execution/AccessVolume."""
 
     env: Env
     store: Store

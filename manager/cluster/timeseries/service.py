@@ -24,9 +24,9 @@ from skep.domain.messages.history import (
     FollowHistoryResponse,
     GetHistoryRequest,
     GetHistoryResponse,
-    HistoryOf,
     HistoryReport,
     HistoryReportResponse,
+    HistoryScope,
     SampleBatch,
     Series,
     Subject,
@@ -57,7 +57,7 @@ from skep.runtime.env import CallHandler, Env
 
 log = logging.getLogger(__name__)
 
-REPORT = "skep.v1.History/Report"
+REPORT = "skep.v1.History/ReportHistory"
 FOLLOW = "skep.v1.Managers/FollowHistory"
 GET = "skep.v1.Control/GetHistory"
 PERIOD_S = 10.0
@@ -212,8 +212,8 @@ class TimeSeriesService:
             if mark is None:
                 continue
             # A crash-looping service gets only one annotation per `PERIOD_S`.
-            if mark.what != CRASH or not any(
-                (recent.what, recent.service, recent.node) == (CRASH, mark.service, mark.node)
+            if mark.kind != CRASH or not any(
+                (recent.kind, recent.service, recent.node) == (CRASH, mark.service, mark.node)
                 for recent in self._marks[-20:]
             ):
                 self._marks.append(mark)
@@ -229,20 +229,20 @@ class TimeSeriesService:
         if self._disk is None:
             raise CallError(Code.UNAVAILABLE, "metrics history is not available on this manager")
         step_s, count = _validate_query(request)
-        is_prompt = self._leader.is_leader and SUBJECTS[request.of] in REQUEST_SUBJECTS
+        is_prompt = self._leader.is_leader and SUBJECTS[request.scope] in REQUEST_SUBJECTS
         # The last sample of a step is taken `STEP_S` before the step ends.
         lag_s = REQUESTS_DELAY_S - STEP_S if is_prompt else LAG_S
-        first_s = ((self._now_s() - lag_s) // step_s - count) * step_s
+        first_at_s = ((self._now_s() - lag_s) // step_s - count) * step_s
         names = self._storage_names(request)
-        scope = HistoryOf.SERVICES if request.of is HistoryOf.STACKS else request.of
-        query, table = RangeQuery(scope, names, first_s, count, step_s), Table()
+        scope = HistoryScope.SERVICES if request.scope is HistoryScope.STACKS else request.scope
+        query, table = RangeQuery(scope, names, first_at_s, count, step_s), Table()
         if names or not request.names:
             table = await self._disk.read(query, tuple(self._minutes.all()))
-        if request.of is HistoryOf.STACKS:
+        if request.scope is HistoryScope.STACKS:
             table = self._sum_by_stack(table)
-        if request.of is HistoryOf.NODES:
+        if request.scope is HistoryScope.NODES:
             table = {self._node_name(name): columns for name, columns in table.items()}
-        marks = await self._disk.marks(first_s)
+        marks = await self._disk.marks(first_at_s)
         requested = set(request.names) | set(names)
         marks = tuple(
             mark
@@ -254,16 +254,16 @@ class TimeSeriesService:
         )
         curves = tuple(_build_series(SUBJECTS[scope], table))
         response = GetHistoryResponse(
-            first_s=first_s, step_s=step_s, series=curves, annotations=marks
+            first_at_s=first_at_s, step_s=step_s, series=curves, annotations=marks
         )
         return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
 
     def _storage_names(self, request: GetHistoryRequest) -> tuple[str, ...]:
         """Translate the requested names to the names used in the database."""
         view = self._store.tables
-        if request.of is HistoryOf.NODES:
+        if request.scope is HistoryScope.NODES:
             return tuple(row.id for row in view.all(Node) if {row.id, row.name} & {*request.names})
-        if request.of is HistoryOf.STACKS and request.names:
+        if request.scope is HistoryScope.STACKS and request.names:
             services = view.all(Service)
             return tuple(row.name for row in services if stack_name(view, row) in request.names)
         return request.names

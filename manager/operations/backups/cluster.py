@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from skep import __version__
 from skep.client.backupfile import BackupWriter
-from skep.domain.messages.managers import BackupHead, BackupPart
+from skep.domain.messages.managers import BackupChunk, BackupHeader
 from skep.domain.rows.backups import CLUSTER_FILE, Backup
 from skep.domain.rows.images import Image, split_holders
 from skep.domain.rows.nodes import Node
@@ -52,7 +52,7 @@ async def save_cluster(
         ResticError: The repository cannot be written or read.
     """
     store = execs.store
-    head = BackupHead(
+    head = BackupHeader(
         cluster_id=execs.cluster_id,
         version=store.version,
         wall_ns=store.wall_ns,
@@ -99,13 +99,13 @@ async def _save_image(execs: ExecProxy, restic: Restic, tag: str, image: Image) 
     return ""
 
 
-async def _encode(env: Env, head: BackupHead, chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
+async def _encode(env: Env, head: BackupHeader, chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
     writer = BackupWriter()
-    yield writer.add(BackupPart(head=head))
+    yield writer.add(BackupChunk(head=head))
     for chunk in chunks:
-        yield writer.add(BackupPart(chunk=chunk))
+        yield writer.add(BackupChunk(chunk=chunk))
         await env.clock.sleep(0)
-    yield writer.add(BackupPart(is_last=True))
+    yield writer.add(BackupChunk(is_last=True))
 
 
 def _describe_missing(images: list[Image]) -> str:

@@ -59,7 +59,7 @@ async def clean_up(context: BackupContext, series_id: str) -> bool:
 async def _abandon(context: BackupContext, series_id: str, location: RepositoryLocation) -> None:
     def write(tx: Transaction) -> None:
         backups = catalog.list_backups(tx, series_id)
-        has_good = any(row.repository == location and not row.is_damaged for row in backups)
+        has_good = any(row.repository == location and not row.is_corrupt for row in backups)
         if has_good and location not in catalog.get_series(tx, series_id).abandoned:
             catalog.abandon_repository(tx, series_id, location)
 
@@ -114,7 +114,7 @@ async def find_damage(
     backend, count = context.backend, 0
     rows = catalog.list_backups(context.view, series_id)
     backups = [
-        row for row in rows if row.repository == location and (read_data or not row.is_damaged)
+        row for row in rows if row.repository == location and (read_data or not row.is_corrupt)
     ]
     if not backups:
         return 0
@@ -134,8 +134,8 @@ async def find_damage(
                     intact.add(snapshot_id)
         except RepositoryDamaged:
             await context.commit(partial(catalog.mark_damaged, backup_id=backup.id))
-            count += not backup.is_damaged
+            count += not backup.is_corrupt
         else:
-            if backup.is_damaged:
+            if backup.is_corrupt:
                 await context.commit(partial(catalog.mark_intact, backup_id=backup.id))
     return count

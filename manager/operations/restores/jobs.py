@@ -52,7 +52,7 @@ async def run_current_job(execs: ExecProxy, restore: Restore) -> JobResult:
         return JobResult(
             error=error.message or "the job failed",
             is_interrupted=error.code in (Code.UNAVAILABLE, Code.UNKNOWN),
-            is_damaged=error.details.get("failure") == Failure.DAMAGED.value,
+            is_corrupt=error.details.get("failure") == Failure.DAMAGED.value,
         )
     path = result.kept_path
     return JobResult(output=path and f"the node's earlier files were moved to {path}\n")

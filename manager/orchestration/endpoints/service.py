@@ -370,7 +370,7 @@ class EndpointServer:
             subscriber.sent = version
             while subscriber.questions:
                 question = subscriber.questions.pop(0)
-                update = EndpointUpdate(from_version=version, version=version, question=question)
+                update = EndpointUpdate(from_version=version, version=version, query=question)
                 await subscriber.stream.send(codec.encode(update))
             managers = list_manager_addresses(
                 self._store.tables, subscriber.node_id, self._managers
@@ -382,7 +382,7 @@ class EndpointServer:
             if files != subscriber.router:
                 subscriber.router = files
                 # A node that no longer runs a router must delete its certificates.
-                files = files or RouterFiles(is_here=False)
+                files = files or RouterFiles(is_local=False)
                 update = EndpointUpdate(from_version=version, version=version, router=files)
                 await subscriber.stream.send(codec.encode(update))
             if subscriber.lost != self._lost:
@@ -451,7 +451,7 @@ class EndpointServer:
             self.on_progress()
 
     def _on_diagnosis(self, subscriber: _Subscriber, diagnosis: Diagnosis) -> None:
-        future = self._pending_diagnoses.get((subscriber.key, diagnosis.question_id))
+        future = self._pending_diagnoses.get((subscriber.key, diagnosis.query_id))
         if future is not None and not future.done():
             future.set_result(diagnosis)
 

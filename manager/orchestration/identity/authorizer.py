@@ -185,15 +185,15 @@ class Authorizer:
         now_ns = self._env.wall()
         if self._valid_until.get(caller, 0) > now_ns:
             return
-        expires_ns = self._expires_ns(caller)
+        expires_at_ns = self._expires_ns(caller)
         reason = self._denial_reason(caller)
-        if expires_ns <= now_ns:
+        if expires_at_ns <= now_ns:
             reason = f"the certificate of {_describe_identity(caller.identity)} has expired"
         if reason:
             raise self._denial_error(caller, reason)
         if len(self._valid_until) >= CALLER_CACHE_LIMIT:
             self._valid_until.clear()
-        self._valid_until[caller] = expires_ns
+        self._valid_until[caller] = expires_at_ns
 
     def _denial_error(self, caller: Caller, reason: str) -> CallError:
         """Return the error for a denied caller, flagged if its identity was revoked."""

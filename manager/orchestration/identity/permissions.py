@@ -41,12 +41,12 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "GetConfig ListConfigs GetSecret ListSecrets ListRegistries GetVolume ListVolumes "
             "ListImages GetHistory GetOneOff ListOneOffs ListBackups "
             "GetStorage ListManagers "
-            "Watch Show",
+            "Watch GetTable",
         ),
         # A reconnecting client sends its position in each task's logs.
-        (READERS, LARGE, "Logs"),
+        (READERS, LARGE, "ReadLogs"),
         # Each call on this stream is authorized separately.
-        (READERS, BATCH, "Calls"),
+        (READERS, BATCH, "StreamCalls"),
         (
             DEPLOYERS,
             SMALL,
@@ -79,7 +79,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "PlanRebalance StartRebalance CancelRebalance SetAutoRebalance GetRebalance "
             "AcceptDuplicate DismissDuplicate "
             "AddChannel TestChannel RemoveChannel GetNotifications "
-            "TransferLeadership Backup SetAutolock GetUnlockKey EnableStorage",
+            "TransferLeadership BackupCluster SetAutolock GetUnlockKey EnableStorage",
         ),
     ),
     "skep.v1.Identity": (
@@ -89,22 +89,27 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         (ADMINS, BATCH, "GetJoinToken CheckPromotion SetNodeRole GetAuthority RotateRoot"),
     ),
     "skep.v1.Execution": (
-        (READERS, SMALL, "Observe"),
-        (DEPLOYERS, LARGE, "Exec Copy Volume AttachRun Forward"),
+        (READERS, SMALL, "ObserveTask"),
+        (DEPLOYERS, LARGE, "Exec Copy AccessVolume AttachRun Forward"),
         # A single message contains all manifests of an image.
         (DEPLOYERS, BATCH, "Push"),
         (ADMINS, BATCH, "Upgrade"),
     ),
-    "skep.v1.People": (
-        (ADMINS, BATCH, "CreateUser ListUsers SetQuota RotateUser RemoveUser ListAudit"),
+    "skep.v1.Users": (
+        (ADMINS, BATCH, "CreateUser ListUsers SetQuota RotateUser RemoveUser ListAuditEntries"),
         (USERS, SMALL, "RenewUser"),
-        (READERS, SMALL, "CreatePageLink GetRights"),
-        (MANAGERS, REPORT, "ReportAudit UsePageLink"),
+        (READERS, SMALL, "CreateLoginLink GetPermissions"),
+        (MANAGERS, REPORT, "ReportAudit UseLoginLink"),
     ),
-    "skep.v1.Managers": ((MANAGERS, REPORT, "Report Diagnose Exchange Figures FollowHistory"),),
+    "skep.v1.Managers": (
+        (MANAGERS, REPORT, "ReportStatus DiagnoseNetproxies ExchangeProbes GetManagerMetrics"),
+        (MANAGERS, REPORT, "FollowHistory"),
+    ),
     "skep.v1.Workers": ((WORKERS, REPORT, "Session PublishLogs"),),
-    "skep.v1.Images": ((WORKERS, REPORT, "Locate LocatePulled CheckReader Report Needs"),),
-    "skep.v1.History": ((WORKERS, REPORT, "Report"),),
+    "skep.v1.Images": (
+        (WORKERS, REPORT, "LocateImage LocatePulled CheckReader ReportImage GetImageNeeds"),
+    ),
+    "skep.v1.History": ((WORKERS, REPORT, "ReportHistory"),),
     "skep.v1.ExecutionWorkers": ((WORKERS, REPORT, "RunExec"),),
     "skep.v1.Endpoints": ((WORKERS, REPORT, "Follow"),),
     "grpc.health.v1.Health": ((READERS | WORKERS, SMALL, "Check Watch List"),),

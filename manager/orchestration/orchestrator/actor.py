@@ -398,7 +398,7 @@ def _affects_placement(change: Change) -> bool:
         "availability",
         "labels",
         "description",
-        "jobs_end_ns",
+        "jobs_end_at_ns",
         "ignores_budget",
     )
     return any(getattr(old, field) != getattr(new, field) for field in fields)

@@ -17,14 +17,14 @@ from skep.domain.spec.jobs import JobStatus, Overlap, Run, RunState
 NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
 
 
-def add_run(service: Service, now_ns: int, planned_ns: int | None = None) -> Service:
+def add_run(service: Service, now_ns: int, planned_at_ns: int | None = None) -> Service:
     """Return the job with a new run that uses the current spec.
 
     An exclusive run waits for its turn (see
     `skep.manager.orchestration.orchestrator.core.concurrency`).
     """
     job = service.job or JobStatus()
-    run = replace(_build_next_run(service, now_ns), planned_ns=planned_ns)
+    run = replace(_build_next_run(service, now_ns), planned_at_ns=planned_at_ns)
     return replace(service, job=replace(job, runs=(*job.runs, run)))
 
 
@@ -39,8 +39,8 @@ def _build_next_run(service: Service, now_ns: int) -> Run:
     return Run(
         number=job.runs[-1].number + 1 if job.runs else 1,
         revision=service.task_revision,
-        wanted=service.spec.replicas,
-        started_ns=now_ns,
+        desired=service.spec.replicas,
+        started_at_ns=now_ns,
         is_exclusive=is_exclusive,
         is_waiting=is_exclusive or follows_timeout or any(run.is_exclusive for run in job.active),
     )
@@ -55,7 +55,7 @@ def supersede_runs(service: Service, now_ns: int) -> Service:
     job = service.job or JobStatus()
     waiting, next_run = job.waiting, _build_next_run(service, now_ns)
     if waiting is not None:
-        next_run = replace(next_run, number=waiting.number, planned_ns=waiting.planned_ns)
+        next_run = replace(next_run, number=waiting.number, planned_at_ns=waiting.planned_at_ns)
         return with_run(service, replace(next_run, is_waiting=True, message=waiting.message))
     return add_run(service if next_run.is_waiting else replace_active_runs(service, now_ns), now_ns)
 
@@ -80,7 +80,7 @@ def mark_runs_replaced(
     """Return the job with these runs marked as replaced."""
     job, numbers = service.job or JobStatus(), {run.number for run in replaced_runs}
     runs = tuple(
-        replace(run, state=RunState.REPLACED, ended_ns=now_ns, message=reason)
+        replace(run, state=RunState.REPLACED, finished_at_ns=now_ns, message=reason)
         if run.number in numbers
         else run
         for run in job.runs
@@ -170,7 +170,7 @@ def replace_outdated_runs(
     has_waiting_run = service.job is not None and service.job.waiting is not None
     if job.is_paused or service.spec.schedule is None or has_waiting_run:
         return service
-    return add_run(service, now_ns, outdated[-1].planned_ns)
+    return add_run(service, now_ns, outdated[-1].planned_at_ns)
 
 
 def retry_job(service: Service, now_ns: int, tasks: Iterable[Task] = ()) -> Service | None:
@@ -214,7 +214,7 @@ def with_new_spec(
         return supersede_runs(new, now_ns)
     assert new.job is not None
     if old_spec is None or old_spec.schedule != new.spec.schedule:
-        new = replace(new, job=replace(new.job, next_ns=None))
+        new = replace(new, job=replace(new.job, next_at_ns=None))
     is_forced = old_spec is not None and old_spec.task.force_update != new.spec.task.force_update
     if is_forced and start_run:
         new = supersede_runs(new, now_ns)
@@ -231,7 +231,7 @@ def _continue_run(new: Service, tasks: Iterable[Task], now_ns: int) -> Service |
     waiting = job.waiting
     is_current = waiting is not None and waiting.revision == new.task_revision
     if waiting is not None and is_current:
-        new = with_run(new, replace(waiting, wanted=new.spec.replicas))
+        new = with_run(new, replace(waiting, desired=new.spec.replicas))
     last = next((run for run in reversed(job.active) if not run.is_waiting), None)
     if last is not None and last.revision == new.task_revision:
         run_tasks = [task for task in tasks if task.run == last.number]
@@ -239,5 +239,5 @@ def _continue_run(new: Service, tasks: Iterable[Task], now_ns: int) -> Service |
             if waiting is not None and not is_current:
                 reason = f"run {last.number} has the same spec and is still in progress"
                 new = mark_runs_replaced(new, [waiting], now_ns, reason)
-            return with_run(new, replace(last, wanted=new.spec.replicas))
+            return with_run(new, replace(last, desired=new.spec.replicas))
     return new if is_current else None

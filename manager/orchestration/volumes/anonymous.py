@@ -108,8 +108,8 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
 
 def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume | None) -> bool:
     if existing is not None:
-        is_here = any(place.node_id == task.node_id for place in existing.locations)
-        return existing.name == name and is_here
+        is_local = any(place.node_id == task.node_id for place in existing.locations)
+        return existing.name == name and is_local
     # The name comes from a worker, which must not be able to claim any other volume.
     is_valid = is_engine_generated(name) or name == anonymous_volume_name(task, target)
     return is_valid and view.named(Volume, name) is None

@@ -253,10 +253,10 @@ def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:
         labels=["service", "state"],
     )
     for service in services:
-        finished_at = {run.state: run.ended_ns for run in (service.job or JobStatus()).runs}
-        for state, ended_ns in finished_at.items():
-            if ended_ns is not None:
-                gauge.add_metric([service.name, state.value], ended_ns / 1e9)
+        finished_at = {run.state: run.finished_at_ns for run in (service.job or JobStatus()).runs}
+        for state, finished_at_ns in finished_at.items():
+            if finished_at_ns is not None:
+                gauge.add_metric([service.name, state.value], finished_at_ns / 1e9)
     return gauge
 
 
@@ -308,7 +308,7 @@ def backup_metrics(view: View, now_ns: int) -> Iterable[Metric]:
         if row.is_scheduled or row.is_failed:
             labels = [row.series_id, row.volume or "(cluster)", row.stack, str(row.slot)]
             last.add_metric(labels, (row.last_good_at_ns or 0) / 1e9)
-            failed.add_metric(labels, int(row.is_failed or row.is_damaged))
+            failed.add_metric(labels, int(row.is_failed or row.is_corrupt))
             overdue.add_metric(labels, int(row.is_overdue))
     return paused, last, failed, overdue
 

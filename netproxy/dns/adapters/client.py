@@ -183,17 +183,19 @@ class DnsClient:
             if zones is None:
                 return
             sent_zones, sent_scopes = self._sent_zones, self._sent_scopes
-            is_whole = sent_zones is None
+            is_complete = sent_zones is None
             self._sent_zones, self._sent_scopes = None, {}
             changed, removed = protocol.network_changes(sent_zones or {}, zones)
-            if is_whole or changed or removed:
+            if is_complete or changed or removed:
                 request = SetNetworks(
-                    version=version, changed=changed, removed=removed, is_whole=is_whole
+                    version=version, changed=changed, removed=removed, is_complete=is_complete
                 )
                 await connection.call(request, Applied)
             listen, unlisten = protocol.scope_changes(sent_scopes, scopes)
-            if is_whole or listen or unlisten:
-                scopes_request = SetScopes(listen=listen, unlisten=unlisten, is_whole=is_whole)
+            if is_complete or listen or unlisten:
+                scopes_request = SetScopes(
+                    listen=listen, unlisten=unlisten, is_complete=is_complete
+                )
                 self._record_errors((await connection.call(scopes_request, Applied)).errors)
             self._record_errors(tuple(error for error in self.errors if error.scope_id in scopes))
             self._sent_zones = zones

@@ -113,7 +113,7 @@ class ControlServer:
     def _set_networks(self, request: SetNetworks) -> Response:
         try:
             touched = self._names.change_networks(
-                request.version, request.changed, request.removed, request.is_whole
+                request.version, request.changed, request.removed, request.is_complete
             )
         except ValueError as error:
             return Refused(f"version {request.version}: {error}")

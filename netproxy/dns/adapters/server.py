@@ -55,7 +55,7 @@ class Server:
     def apply(self, request: SetScopes) -> Applied:
         """Open, update and close scopes. A socket stays open if its address is unchanged."""
         desired = {listen.scope.scope_id: listen for listen in request.listen}
-        removed = set(self._served if request.is_whole else request.unlisten) - set(desired)
+        removed = set(self._served if request.is_complete else request.unlisten) - set(desired)
         moved = {key for key, listen in desired.items() if self._has_moved(listen)}
         to_close = [key for key in removed | moved if key in self._served]
         for key in to_close:

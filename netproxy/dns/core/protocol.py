@@ -2,7 +2,7 @@
 
 Each request gets one response. Hello, Welcome and End are identical in every protocol version, so
 processes from different releases can always exchange them. After connecting, the netproxy sends its
-full state (`is_whole`), and the DNS process applies only the differences.
+full state (`is_complete`), and the DNS process applies only the differences.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ class Hello(Struct, frozen=True, tag=True):
 class SetNetworks(Struct, frozen=True, kw_only=True, tag=True):
     """Request to update DNS records. The response is `Applied`.
 
-    If `is_whole` is set, all other networks are removed. `version` is assigned by the netproxy and
-    reported in `Status`.
+    If `is_complete` is set, all other networks are removed. `version` is assigned by the netproxy
+    and reported in `Status`.
     """
 
     version: int
     changed: tuple[NetworkChange, ...] = ()
     removed: tuple[str, ...] = ()
-    is_whole: bool = False
+    is_complete: bool = False
 
 
 class Listen(Struct, frozen=True, kw_only=True):
@@ -54,14 +54,14 @@ class Listen(Struct, frozen=True, kw_only=True):
 class SetScopes(Struct, frozen=True, kw_only=True, tag=True):
     """Request to open and close scopes. The response is `Applied`.
 
-    If `is_whole` is set, all other scopes are closed. Sockets stay open while their address is
+    If `is_complete` is set, all other scopes are closed. Sockets stay open while their address is
     unchanged. Unused scopes must be closed, because an open socket keeps an exited task's namespace
     and all its devices alive.
     """
 
     listen: tuple[Listen, ...] = ()
     unlisten: tuple[str, ...] = ()
-    is_whole: bool = False
+    is_complete: bool = False
 
 
 class GetStatus(Struct, frozen=True, tag=True):
@@ -143,7 +143,7 @@ def full_change(zone: NetworkZone) -> NetworkChange:
         name=zone.name,
         subnets=zone.subnets,
         changed=tuple(zone.records.values()),
-        is_whole=True,
+        is_complete=True,
     )
 
 

@@ -59,7 +59,7 @@ class NetworkZone:
 class NetworkChange(Struct, frozen=True, kw_only=True):
     """An update to one network's records.
 
-    Records in `changed` replace existing records with the same name. If `is_whole` is set, all
+    Records in `changed` replace existing records with the same name. If `is_complete` is set, all
     other records are removed.
     """
 
@@ -68,7 +68,7 @@ class NetworkChange(Struct, frozen=True, kw_only=True):
     subnets: tuple[str, ...] = ()
     changed: tuple[Record, ...] = ()
     removed: tuple[str, ...] = ()
-    is_whole: bool = False
+    is_complete: bool = False
 
 
 class Scope(Struct, frozen=True, kw_only=True):
@@ -161,7 +161,7 @@ class Zone:
         self.entries: dict[str, Entry] = {}
         self._names_by_address: dict[str, set[str]] = {}
 
-    def change(self, changed: Iterable[Record], removed: Iterable[str], is_whole: bool) -> int:
+    def change(self, changed: Iterable[Record], removed: Iterable[str], is_complete: bool) -> int:
         """Add, replace and remove records, and return how many changed.
 
         Raises:
@@ -174,7 +174,7 @@ class Zone:
             if name not in self.entries or self.entries[name].record != record
         }
         stale = [name for name in map(str.lower, removed) if name in self.entries]
-        if is_whole:
+        if is_complete:
             stale = [name for name in self.entries if name not in merged]
         for name in stale:
             self._remove(name)
@@ -291,11 +291,15 @@ class ZoneStore:
         self.views: dict[str, ScopeState] = {}
 
     def change_networks(
-        self, version: int, changes: Iterable[NetworkChange], removed: Iterable[str], is_whole: bool
+        self,
+        version: int,
+        changes: Iterable[NetworkChange],
+        removed: Iterable[str],
+        is_complete: bool,
     ) -> int:
         """Apply network changes, and return the number of records that changed.
 
-        If `is_whole` is set, all other networks are removed.
+        If `is_complete` is set, all other networks are removed.
 
         Raises:
             ValueError: A change is invalid. Earlier changes remain applied.
@@ -308,10 +312,10 @@ class ZoneStore:
                 ipaddress.IPv4Network(subnet, strict=False) for subnet in change.subnets
             )
             zone = self.zones.get(change.network_id) or Zone(change.name)
-            touched += zone.change(change.changed, change.removed, change.is_whole)
+            touched += zone.change(change.changed, change.removed, change.is_complete)
             zone.name, zone.subnets = change.name.lower(), subnets
             self.zones[change.network_id] = zone
-        stale = [key for key in self.zones if key not in seen] if is_whole else removed
+        stale = [key for key in self.zones if key not in seen] if is_complete else removed
         for network_id in stale:
             if (dropped := self.zones.pop(network_id, None)) is not None:
                 touched += len(dropped.entries)

@@ -46,7 +46,7 @@ class Path:
     heard_at: float | None = None
     """When the peer's last probe arrived after `silent_since`."""
 
-    def is_heard(self, now: float) -> bool:
+    def is_received(self, now: float) -> bool:
         """Return whether the peer's probes arrive although this node's probes are unanswered."""
         return self.heard_at is not None and now - self.heard_at < HEARD_VALID_S
 

@@ -173,8 +173,8 @@ class RouterServer:
         if self._removal is not None:
             self._removal.cancel()
             self._removal = None
-        self._is_router_node = files.is_here
-        if not files.is_here:
+        self._is_router_node = files.is_local
+        if not files.is_local:
             loop = asyncio.get_running_loop()
             self._removal = loop.call_later(
                 REMOVAL_DELAY_S, self._file.set_base, certificates_file(())

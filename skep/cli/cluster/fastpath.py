@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from skep.discovery.resolve import Access
 
 FILE = "clusters.json"
-URL = "/skep.v1.Control/Show"
+URL = "/skep.v1.Control/GetTable"
 # A manager responds within milliseconds. During an election, fall back to the client's retries.
 CONNECT_LIMIT_MS = 500
 CALL_LIMIT_MS = 2_000
@@ -52,7 +52,7 @@ def try_run(command: str, options: ClusterOptions) -> bool:
 
 
 def query(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL_LIMIT_MS) -> Any:
-    """Send a `ShowRequest` and return the response, or None if the fast path cannot serve it."""
+    """Call `GetTable` and return the response, or None if the fast path cannot serve it."""
     connection = connection_cache.read(FILE).get(connection_cache.cache_key(options))
     if connection is None or connection["until_ns"] < time.time_ns():
         return None

@@ -184,7 +184,8 @@ async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...
             job = (await cluster.services.get(name)).service.job
             runs = () if job is None else job.runs
             if any(
-                run.state is RunState.COMPLETE and run.started_ns >= started_at_ns for run in runs
+                run.state is RunState.COMPLETE and run.started_at_ns >= started_at_ns
+                for run in runs
             ):
                 notes.append(f"job {name} already completed; its effects are not rolled back")
     return tuple(notes)
@@ -199,7 +200,11 @@ async def completed_job_suffixes(cluster: Cluster, response: DeployStackResponse
     for spec in response.stack.spec.services:
         if spec.mode.is_job and spec.name in response.unchanged:
             run = (await cluster.services.get(spec.name)).service.latest_run
-            if run is not None and run.state is RunState.COMPLETE and run.ended_ns is not None:
-                when = ago(run.ended_ns / SECOND_NS)
+            if (
+                run is not None
+                and run.state is RunState.COMPLETE
+                and run.finished_at_ns is not None
+            ):
+                when = ago(run.finished_at_ns / SECOND_NS)
                 suffixes[spec.name] = f" (completed {when}, not run again)"
     return suffixes

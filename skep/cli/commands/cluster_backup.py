@@ -18,7 +18,7 @@ from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.client.backupfile import read_backup
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.managers import BackupHead
+from skep.domain.messages.managers import BackupHeader
 from skep.errors import Fatal, Rejected
 from skep.explain.text import pluralize
 from skep.manager.database.store.core.command import Database
@@ -112,7 +112,7 @@ def summarize_contents(database: Database) -> str:
     return ", ".join(parts) or "nothing"
 
 
-def load(path: str, passphrase_file: str | None) -> tuple[BackupHead, Database]:
+def load(path: str, passphrase_file: str | None) -> tuple[BackupHeader, Database]:
     """Read and verify a whole backup, and return its header and database. Raises Failure."""
     loader = Loader()
     head = None

@@ -98,7 +98,7 @@ def _print_contents(database: Database) -> None:
     print(f"Restoring the cluster as of {_format_time(database.wall_ns)}.")
     print(f"  nodes: {', '.join(sorted(node.name for node in list_active_nodes(view)))}")
     backups = sorted(view.all(Backup), key=lambda row: row.taken_at_ns)
-    latest = {r.series_id: r for r in backups if not (r.repository.node_id or r.is_damaged)}
+    latest = {r.series_id: r for r in backups if not (r.repository.node_id or r.is_corrupt)}
     for series in sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot)):
         if (row := latest.get(series.id)) and view.get(Volume, series.volume_id):
             note = ", possibly inconsistent" if row.is_possibly_inconsistent else ""

@@ -48,13 +48,19 @@ def _last_run(view: ServiceView) -> str:
     run = _last(view)
     if run is None:
         return "-"
-    counts = f" ({view.completed}/{run.wanted})" if run.wanted != 1 else ""
+    counts = f" ({view.completed}/{run.desired})" if run.desired != 1 else ""
     return f"{run.number} {run.status}{counts}"
 
 
 def _next_run(view: ServiceView) -> str:
     job = _job(view)
-    return "paused" if job.is_paused else "-" if job.next_ns is None else format_time(job.next_ns)
+    return (
+        "paused"
+        if job.is_paused
+        else "-"
+        if job.next_at_ns is None
+        else format_time(job.next_at_ns)
+    )
 
 
 # `next` is null if no run is scheduled.
@@ -74,8 +80,8 @@ _JOBS: Fields[ServiceView] = (
     Field("run", "", lambda view: getattr(_last(view), "number", None)),
     Field("state", "", lambda view: run.status if (run := _last(view)) else ""),
     Field("completed", "", lambda view: view.completed),
-    Field("wanted", "", lambda view: getattr(_last(view), "wanted", 0)),
-    Field("next", "", lambda view: to_seconds(_job(view).next_ns)),
+    Field("desired", "", lambda view: getattr(_last(view), "desired", 0)),
+    Field("next", "", lambda view: to_seconds(_job(view).next_at_ns)),
     Field("message", "", lambda view: "; ".join(state.problems(view))),
 )
 
@@ -90,7 +96,7 @@ async def ls(cluster: Cluster, options: JobListOptions) -> None:
 def _duration(entry: Run | Gap) -> str:
     if isinstance(entry, Gap):
         return ""
-    return age(((entry.ended_ns or time.time_ns()) - entry.started_ns) / 1e9)
+    return age(((entry.finished_at_ns or time.time_ns()) - entry.started_at_ns) / 1e9)
 
 
 def _exit_code(entry: Run | Gap) -> int | None:
@@ -117,7 +123,7 @@ _RUNS: Fields[Run | Gap] = (
     Field(
         "",
         "COMPLETED",
-        lambda entry: f"{entry.completed}/{entry.wanted}" if isinstance(entry, Run) else "",
+        lambda entry: f"{entry.completed}/{entry.desired}" if isinstance(entry, Run) else "",
     ),
     Field("", "TOOK", _duration),
     Field("exit_code", "EXIT", _exit_code),
@@ -125,23 +131,29 @@ _RUNS: Fields[Run | Gap] = (
     Field(
         "planned",
         "",
-        lambda entry: to_seconds(entry.planned_ns if isinstance(entry, Run) else entry.first_ns),
+        lambda entry: to_seconds(
+            entry.planned_at_ns if isinstance(entry, Run) else entry.first_at_ns
+        ),
     ),
     Field(
         "planned_until",
         "",
-        lambda entry: to_seconds(entry.planned_ns if isinstance(entry, Run) else entry.last_ns),
+        lambda entry: to_seconds(
+            entry.planned_at_ns if isinstance(entry, Run) else entry.last_at_ns
+        ),
     ),
     Field(
         "started",
         "",
-        lambda entry: to_seconds(entry.started_ns if isinstance(entry, Run) else None),
+        lambda entry: to_seconds(entry.started_at_ns if isinstance(entry, Run) else None),
     ),
     Field(
-        "ended", "", lambda entry: to_seconds(entry.ended_ns if isinstance(entry, Run) else None)
+        "ended",
+        "",
+        lambda entry: to_seconds(entry.finished_at_ns if isinstance(entry, Run) else None),
     ),
     Field("completed", "", lambda entry: getattr(entry, "completed", 0)),
-    Field("wanted", "", lambda entry: getattr(entry, "wanted", 0)),
+    Field("desired", "", lambda entry: getattr(entry, "desired", 0)),
 )
 
 
@@ -153,8 +165,8 @@ async def history(cluster: Cluster, options: JobHistoryOptions) -> None:
         raise Failure(f"{service.name} is not a job: its mode is '{service.spec.mode.value}'")
     job = service.job or JobStatus()
     ordered: list[tuple[int, int, Run | Gap]] = [
-        *((run.planned_ns or run.started_ns, run.number, run) for run in job.runs),
-        *((gap.first_ns, gap.after_run, gap) for gap in job.gaps),
+        *((run.planned_at_ns or run.started_at_ns, run.number, run) for run in job.runs),
+        *((gap.first_at_ns, gap.after_run, gap) for gap in job.gaps),
     ]
     ordered.sort(key=lambda entry: entry[:2], reverse=True)
     show([entry for _, _, entry in ordered], _RUNS, options, key="run")

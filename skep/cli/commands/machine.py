@@ -436,9 +436,11 @@ def join_token(options: JoinTokenOptions) -> None:
     role = NodeRole(options.role)
 
     async def script(cluster: Cluster) -> None:
-        life_s = None if options.expires is None else int(options.expires)
-        rotate_token = options.rotate or life_s is not None
-        response = await cluster.membership.join_token(role, rotate=rotate_token, lifetime_s=life_s)
+        lifetime_s = None if options.expires is None else int(options.expires)
+        rotate_token = options.rotate or lifetime_s is not None
+        response = await cluster.membership.join_token(
+            role, rotate=rotate_token, lifetime_s=lifetime_s
+        )
         if response.expires_at_ns is not None:
             expires_at = datetime.datetime.fromtimestamp(
                 response.expires_at_ns // SECOND_NS

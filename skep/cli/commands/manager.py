@@ -27,7 +27,7 @@ from skep.client import Cluster
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import NodeId
-from skep.domain.rows.objects import ProcessUse
+from skep.domain.rows.objects import ProcessPolicy
 from skep.explain.recovery import PAUSED_NOTICE
 from skep.localcluster import cluster as local
 
@@ -38,7 +38,7 @@ def update(options: ClusterUpdateOptions) -> None:
         raise Failure("nothing to update; use --processes or --node-timeout", Exit.USAGE)
 
     async def script(cluster: Cluster) -> None:
-        processes = ProcessUse(options.processes) if options.processes else None
+        processes = ProcessPolicy(options.processes) if options.processes else None
         await cluster.update(processes=processes, node_timeout_s=options.node_timeout_s)
 
     session.run(options, script)

@@ -146,7 +146,7 @@ async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
                 text.printable(entry.plane) or "-",
                 diagnosis.versions(entry, report.version),
                 diagnosis.status(entry, version),
-                text.printable(", ".join(entry.facts)),
+                text.printable(", ".join(entry.details)),
             )
             for entry in report.nodes
         ]
@@ -192,9 +192,9 @@ async def _diagnosis_input(
 ) -> resolution.ResolutionInput:
     nodes = await cluster.nodes.list()
     node_diagnosis = next(
-        (candidate for candidate in response.diagnoses if candidate.answer is not None), None
+        (candidate for candidate in response.diagnoses if candidate.resolution is not None), None
     )
-    if node_diagnosis is None or node_diagnosis.answer is None:
+    if node_diagnosis is None or node_diagnosis.resolution is None:
         node_name = next((node.name for node in nodes if node.id == task.node_id), "")
         reason = dict(response.unresponsive).get(node_name) or "no response"
         if task.node_id is None:
@@ -205,7 +205,7 @@ async def _diagnosis_input(
         task=task,
         uses=await _task_networks(cluster, task),
         diagnosis=node_diagnosis,
-        response=node_diagnosis.answer,
+        response=node_diagnosis.resolution,
         version=response.version,
         services=await cluster.services.list(),
         tasks=await cluster.tasks.list(include_extra=True),

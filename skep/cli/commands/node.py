@@ -45,7 +45,7 @@ async def _report_running_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
     from skep.explain import drains
 
     for node in nodes:
-        if node.jobs_end_ns is not None:
+        if node.jobs_end_at_ns is not None:
             tasks = await cluster.tasks.list(node=node.id)
             if text := drains.jobs_text(node, tasks):
                 output.note(f"{node.name} {text}; {drains.stop_jobs_advice(node).render()}")
@@ -184,7 +184,7 @@ async def _wait_until_drained(
     timeout_s = job_timeout_s = requested_timeout_s or DRAIN_TIMEOUT_S
     if requested_timeout_s is None:
         # Use the time of the update as a lower bound for the managers' clock.
-        remaining_ns = max((node.jobs_end_ns or 0) - node.updated_at_ns for node in nodes)
+        remaining_ns = max((node.jobs_end_at_ns or 0) - node.updated_at_ns for node in nodes)
         job_timeout_s += max(remaining_ns, 0) / SECOND_NS
     progress = output.Progress()
 

@@ -116,7 +116,7 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
         yield f"would replace {old} with {new}, which takes over its data"
     yield from (f"skep: {note}" for note in response.path_notes)
     yield from (f"skep: warning: {note}" for note in response.backup_notes)
-    for name in response.kept:
+    for name in response.retained:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
     if not response.is_changed:
         yield "nothing would change"

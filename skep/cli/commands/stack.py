@@ -208,9 +208,9 @@ async def report_and_wait(
     modified = [spec for spec in services if spec.name in (*response.created, *response.updated)]
     await storage_notes.print_placement(cluster, modified, services)
     await service_wait.warn_of_interruptions(cluster, changed, response.created)
-    for name in response.kept:
+    for name in response.retained:
         output.note(f"kept {name}, which is no longer in the stack; use --prune to remove it")
-    for name in response.jobs_kept:
+    for name in response.retained_jobs:
         output.note(f"job {name} is not run by a rollback; its effects are not undone")
     if not options.detach:
         # Only updated services extend the timeout, because new services have no tasks to replace.

@@ -14,7 +14,7 @@ from skep.cli.parser.service import ServiceStatsOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.domain.messages.history import GetHistoryResponse, HistoryOf
+from skep.domain.messages.history import GetHistoryResponse, HistoryScope
 from skep.explain import series as curves
 from skep.explain.text import printable
 from skep.listing.fields import Field, Fields
@@ -50,15 +50,15 @@ async def stats(cluster: Cluster, options: ServiceStatsOptions) -> None:
         await _detail(cluster, names[0], since_s, step_s, allow_stale=options.stale)
         return
     response = await cluster.history.get(
-        HistoryOf.SERVICES, *names, since_s=since_s, step_s=step_s, allow_stale=options.stale
+        HistoryScope.SERVICES, *names, since_s=since_s, step_s=step_s, allow_stale=options.stale
     )
     if options.format in ("json", "yaml"):
         document = msgspec.to_builtins(response)
-        document["curves"] = [_without_gaps(series) for series in document["curves"]]
+        document["series"] = [_without_gaps(series) for series in document["series"]]
         output.write(document, shape=options.format)
         return
     current = await cluster.history.get(
-        HistoryOf.SERVICES, *names, since_s=15, step_s=5, allow_stale=options.stale
+        HistoryScope.SERVICES, *names, since_s=15, step_s=5, allow_stale=options.stale
     )
     history = curves.group_by_name(response.series)
     rows = [
@@ -113,18 +113,18 @@ def _fields() -> Fields[_Row]:
 async def _detail(
     cluster: Cluster, name: str, since_s: int, step_s: int, *, allow_stale: bool
 ) -> None:
-    async def get(kind: HistoryOf) -> GetHistoryResponse:
+    async def get(kind: HistoryScope) -> GetHistoryResponse:
         return await cluster.history.get(
             kind, name, since_s=since_s, step_s=step_s, allow_stale=allow_stale
         )
 
     async def read() -> list[GetHistoryResponse]:
-        kinds = (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
+        kinds = (HistoryScope.SERVICES, HistoryScope.PORTS, HistoryScope.HOSTS)
         responses = [await get(kind) for kind in kinds]
-        protocols = await get(HistoryOf.PROTOCOLS)
+        protocols = await get(HistoryScope.PROTOCOLS)
         if curves.has_other_protocols(protocols.series):
             responses.append(protocols)
-        responses.append(await get(HistoryOf.REVISIONS))
+        responses.append(await get(HistoryScope.REVISIONS))
         return responses
 
     usage, *traffic = await read()
@@ -133,8 +133,8 @@ async def _detail(
         since_s, step_s = NEW_S, FINEST_S
         usage, *traffic = await read()
     first, last = (
-        usage.first_s,
-        usage.first_s
+        usage.first_at_s,
+        usage.first_at_s
         + step_s * max((len(curve.points) for curve in usage.series), default=since_s // step_s),
     )
     print(f"{name}, {_clock(first)} to {_clock(last)}")
@@ -159,7 +159,7 @@ async def _detail(
                 print(f"  {curves.NAMES[measure]:<12} {value:>12}  {line}  max {peak}")
     for mark in usage.annotations:
         location = f" on {mark.node}" if mark.node else ""
-        print(printable(f"  {_clock(mark.at_s)} {mark.what}{location}: {mark.text}"))
+        print(printable(f"  {_clock(mark.at_s)} {mark.kind}{location}: {mark.text}"))
 
 
 def _clock(at_s: int) -> str:

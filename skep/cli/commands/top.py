@@ -21,7 +21,7 @@ from skep.cli.views.board import State, Usage, render
 from skep.client import Cluster
 from skep.client.reading import read_all
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.history import STEP_S, HistoryOf
+from skep.domain.messages.history import STEP_S, HistoryScope
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.explain.changes import Change, ClusterSnapshot
@@ -171,7 +171,7 @@ class _DashboardModel:
     ) -> None:
         self._cluster = cluster
         self._view_options = view_options
-        self._usage_by_kind: dict[HistoryOf, dict[str, Usage]] = {}
+        self._usage_by_kind: dict[HistoryScope, dict[str, Usage]] = {}
         self._usage_read_at = float("-inf")
         self._title = title
         self._hint = hint
@@ -194,8 +194,8 @@ class _DashboardModel:
             changes=tuple(self._changes),
             warning=self._warning,
             hint=self._hint,
-            services=self._usage_by_kind.get(HistoryOf.SERVICES, {}),
-            machines=self._usage_by_kind.get(HistoryOf.NODES, {}),
+            services=self._usage_by_kind.get(HistoryScope.SERVICES, {}),
+            machines=self._usage_by_kind.get(HistoryScope.NODES, {}),
             sort=self._view_options.sort,
         )
 
@@ -267,10 +267,10 @@ class _DashboardModel:
             self._usage_read_at = time.monotonic()
             # The dashboard remains useful without usage history.
             with contextlib.suppress(client.ClientError):
-                for kind in (HistoryOf.SERVICES, HistoryOf.NODES):
+                for kind in (HistoryScope.SERVICES, HistoryScope.NODES):
                     self._usage_by_kind[kind] = await self._usage(kind, allow_stale=allow_stale)
 
-    async def _usage(self, kind: HistoryOf, *, allow_stale: bool) -> dict[str, Usage]:
+    async def _usage(self, kind: HistoryScope, *, allow_stale: bool) -> dict[str, Usage]:
         """Return the current resource usage of all services or all nodes."""
         response = await self._cluster.history.get(
             kind, since_s=RECENT_POINTS * STEP_S, step_s=STEP_S, allow_stale=allow_stale

@@ -224,7 +224,7 @@ async def print_link(cluster: Cluster, managers: tuple[str, ...], identity: str)
         )
     link = await cluster.users.create_login_link()
     print(f"{web_ui_url(host)}/#login={link.token}", flush=True)
-    minutes = pluralize(link.life_s // 60, "minute")
+    minutes = pluralize(link.lifetime_s // 60, "minute")
     note(
         f"this link is valid for {minutes} and a single login with your permissions; do not share "
         "it"

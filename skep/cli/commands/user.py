@@ -28,7 +28,7 @@ from skep.cli.terminal import output
 from skep.cli.views import table
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS, get_wire_fields, replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
 from skep.domain.rows.users import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
@@ -116,8 +116,8 @@ def _quota(user: User, usages: Mapping[str, Usage]) -> dict[str, Any]:
         return {}
     usage = usages.get(user.id, Usage(user=user.id))
     return {
-        name: {"limit": getattr(user.quota, attribute), "used": getattr(usage, attribute, None)}
-        for attribute, name in get_wire_fields(user.quota)
+        name: {"limit": getattr(user.quota, name), "used": getattr(usage, name, None)}
+        for name in user.quota.__struct_fields__
     }
 
 

@@ -104,7 +104,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     fields: Fields[VolumeView] = (
         Field("name", "NAME", lambda view: view.volume.name),
         Field("driver", "DRIVER", lambda view: view.volume.driver or LOCAL),
-        Field("places", "NODES", places, _text),
+        Field("locations", "NODES", places, _text),
         Field("services", "SERVICES", lambda view: len(view.services)),
         Field("state", "STATE", state, is_hidden=not any(map(state, matching))),
         Field("", "SCOPE", scope, is_hidden=True),
@@ -230,9 +230,9 @@ def restore(options: VolumeRestoreOptions) -> None:
         if options.existing and volume.lost and not volume.is_bind:
             # This fails if the node has no files for the volume.
             await cluster.volumes.measure(volume.id, node=options.node or "")
-        accepts_partial = options.existing and bool(volume.partly_restored_on)
+        accept_partial = options.existing and bool(volume.partly_restored_on)
         view = await cluster.volumes.renew(
-            options.name, node=options.node or "", accept_partial=accepts_partial
+            options.name, node=options.node or "", accept_partial=accept_partial
         )
         _note_lost(view)
 

@@ -22,13 +22,13 @@ _LIMIT_BYTES = 1 << 18
 
 
 class UserFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of a credentials file. `begins_ns` and `expires_ns` are wall-clock times."""
+    """The contents of a credentials file. Its times are wall-clock times."""
 
     format: int = FORMAT
     managers: tuple[str, ...]
     identity: Identity
-    begins_ns: int
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    starts_at_ns: int
+    expires_at_ns: int
     certificate: str
     roots: str
     key: str
@@ -44,7 +44,7 @@ def from_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -
     return UserFile(
         managers=managers,
         identity=issued.identity,
-        begins_ns=issued.starts_at_ns,
+        starts_at_ns=issued.starts_at_ns,
         expires_at_ns=issued.expires_at_ns,
         certificate=issued.certificate.decode(),
         roots=issued.roots.decode(),
@@ -58,7 +58,7 @@ def from_directory(managers: tuple[str, ...], directory: Path) -> UserFile:
     return UserFile(
         managers=managers,
         identity=note.identity,
-        begins_ns=note.starts_at_ns,
+        starts_at_ns=note.starts_at_ns,
         expires_at_ns=note.expires_at_ns,
         certificate=(directory / "cert.pem").read_text(),
         roots=(directory / "ca.pem").read_text(),
@@ -70,7 +70,7 @@ def install_identity(directory: Path, credentials: UserFile) -> None:
     """Write the identity to a directory. Raises OSError."""
     issued = IssuedIdentity(
         uri=credentials.identity.uri,
-        starts_at_ns=credentials.begins_ns,
+        starts_at_ns=credentials.starts_at_ns,
         expires_at_ns=credentials.expires_at_ns,
         certificate=credentials.certificate.encode(),
         roots=credentials.roots.encode(),

@@ -54,7 +54,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     tasks: tuple[Task, ...] = ()
     changes: tuple[Change, ...] = ()
     """Recent events, oldest first."""
-    warning: str = msgspec.field(default="", name="trouble")
+    warning: str = ""
     """A staleness warning, if the data may be outdated."""
     hint: str = ""
     """Text for the bottom line."""

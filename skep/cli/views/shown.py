@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
 
 def request(command: str, options: Options) -> dict[str, Any]:
-    """Return the `ShowRequest` for a command such as "service.ls", keyed by wire names."""
+    """Return the `GetTableRequest` for a command such as "service.ls", keyed by wire names."""
     filters = options.filter if isinstance(options, FilterOptions) else {}
     return {
         "command": command,
         "refs": _refs(options),
         "filters": tuple(f"{key}={value}" for key, values in filters.items() for value in values),
-        "is_all": bool(vars(options).get("all")),
-        "is_whole": isinstance(options, ListOptions) and options.no_trunc,
-        "is_stale": isinstance(options, StaleOptions) and options.stale,
-        "has_certificates": command == "node.ls" and _shows_certificates(options),
+        "all": bool(vars(options).get("all")),
+        "no_trunc": isinstance(options, ListOptions) and options.no_trunc,
+        "allow_stale": isinstance(options, StaleOptions) and options.stale,
+        "include_certificates": command == "node.ls" and _shows_certificates(options),
     }
 
 
@@ -50,10 +50,10 @@ async def show(cluster: Cluster, command: str, options: Options) -> None:
     """Fetch and print a command's results. Raises ClientError or Failure."""
     import msgspec
 
-    from skep.domain.messages.tables import ShowRequest
+    from skep.domain.messages.tables import GetTableRequest
     from skep.listing.reads import READS
 
-    message = msgspec.convert(request(command, options), ShowRequest)
+    message = msgspec.convert(request(command, options), GetTableRequest)
     write(await READS[command](cluster, message), options)
 
 

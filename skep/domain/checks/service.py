@@ -85,9 +85,9 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
     for index, message in find_group_conflicts(spec.services):
         raise invalid_field(f"{field}.services[{index}].disruption_budget", message)
     check_order(spec.dependencies, names, f"{field}.dependencies")
-    for index, name in enumerate(spec.replicas_kept):
+    for index, name in enumerate(spec.preserve_replicas):
         if name not in names:
-            where = f"{field}.replicas_kept[{index}]"
+            where = f"{field}.preserve_replicas[{index}]"
             raise invalid_field(where, f"service {name!r} not found in this stack")
     networks: set[str] = set()
     for index, network in enumerate(spec.networks):

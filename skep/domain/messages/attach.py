@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from pathlib import PurePosixPath
 
-import msgspec
-
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct, TaskId
 from skep.domain.messages.history import Subject
 from skep.domain.rows.objects import Attachment
@@ -89,7 +87,7 @@ class DetachRequest(Struct, frozen=True, kw_only=True):
     task_id: TaskId
 
 
-class BusyRequest(Struct, frozen=True, kw_only=True):
+class CheckBusyRequest(Struct, frozen=True, kw_only=True):
     """Queries whether any connection to a task is busy.
 
     A connection is busy if its client is waiting for a response or it transferred data within the
@@ -103,26 +101,26 @@ class BusyRequest(Struct, frozen=True, kw_only=True):
     """The task's address in the relay data plane."""
 
 
-class BusyResponse(Struct, frozen=True, kw_only=True):
+class CheckBusyResponse(Struct, frozen=True, kw_only=True):
     """Reports whether any connection is currently busy."""
 
     is_busy: bool = False
 
 
-class HoldRequest(Struct, frozen=True, kw_only=True):
+class HoldTasksRequest(Struct, frozen=True, kw_only=True):
     """Lists all of the worker's tasks. Netproxy detaches any task that is not listed."""
 
     task_ids: tuple[TaskId, ...] = ()
 
 
-class RouterPortsRequest(Struct, frozen=True, kw_only=True):
+class SetRouterPortsRequest(Struct, frozen=True, kw_only=True):
     """Checks whether these ports are available to the node's ingress router."""
 
     ports: tuple[int, ...] = ()
 
 
-class RouterPortsResponse(Struct, frozen=True, kw_only=True):
-    """The result of a `RouterPortsRequest`."""
+class SetRouterPortsResponse(Struct, frozen=True, kw_only=True):
+    """The result of a `SetRouterPortsRequest`."""
 
     problem: str = ""
     """Describes any port conflicts with other processes on the node. Empty if the router may
@@ -130,21 +128,21 @@ class RouterPortsResponse(Struct, frozen=True, kw_only=True):
     """
 
 
-class FactsRequest(Struct, frozen=True, kw_only=True):
+class GetAttributesRequest(Struct, frozen=True, kw_only=True):
     """Requests the network attributes of this node."""
 
 
-class FactsResponse(Struct, frozen=True, kw_only=True):
+class GetAttributesResponse(Struct, frozen=True, kw_only=True):
     """Network attributes for the node's description, by name. See docs/data-plane.md."""
 
-    attributes: Pairs = msgspec.field(default=(), name="notes")
+    attributes: Pairs = ()
 
 
-class StatusRequest(Struct, frozen=True, kw_only=True):
+class GetStatusRequest(Struct, frozen=True, kw_only=True):
     """Queries whether netproxy has set up the node's network."""
 
 
-class StatusResponse(Struct, frozen=True, kw_only=True):
+class GetStatusResponse(Struct, frozen=True, kw_only=True):
     """Reports whether netproxy has set up the node's network."""
 
     waiting_for: str = ""
@@ -153,7 +151,7 @@ class StatusResponse(Struct, frozen=True, kw_only=True):
     """Settings that netproxy failed to apply."""
 
 
-class TrafficRequest(Struct, frozen=True, kw_only=True):
+class GetTrafficRequest(Struct, frozen=True, kw_only=True):
     """Requests the connection and request counters of services."""
 
 
@@ -171,7 +169,7 @@ class TrafficCount(Struct, frozen=True, kw_only=True):
     """Whether all of the totals were counted since the previous response."""
 
 
-class TrafficResponse(Struct, frozen=True, kw_only=True):
+class GetTrafficResponse(Struct, frozen=True, kw_only=True):
     """All traffic counters of this node."""
 
     counts: tuple[TrafficCount, ...] = ()
@@ -179,7 +177,7 @@ class TrafficResponse(Struct, frozen=True, kw_only=True):
     """Counters by protocol and revision. Release 0.2.0 would reject them in `counts`."""
 
 
-class AttachDone(Struct, frozen=True, kw_only=True):
+class AttachmentResult(Struct, frozen=True, kw_only=True):
     """Acknowledges an attach API call."""
 
     node_id: NodeId

@@ -6,8 +6,6 @@ import base64
 import binascii
 import hashlib
 
-import msgspec
-
 from skep.domain.base import Struct, redacted_repr
 from skep.errors import Rejected
 
@@ -48,7 +46,7 @@ def fingerprint(key: str) -> str:
 class GetUnlockKeyRequest(Struct, frozen=True, kw_only=True):
     """Requests the unlock key."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class UnlockKeyView(Struct, frozen=True, kw_only=True):
@@ -65,12 +63,12 @@ class SetAutolockRequest(Struct, frozen=True, kw_only=True):
     """Enables or disables autolock."""
 
     request_id: str
-    is_on: bool
-    rotate: bool = msgspec.field(default=False, name="is_rotated")
+    enabled: bool
+    rotate: bool = False
     """Replace the unlock key."""
 
 
-class AutolockSet(Struct, frozen=True, kw_only=True):
+class SetAutolockResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges a `SetAutolockRequest`.
 
     It omits the key, because responses are stored for retries.

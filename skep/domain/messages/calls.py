@@ -1,4 +1,4 @@
-"""Messages of the `Control/Calls` stream, which multiplexes many calls.
+"""Messages of the `Control/StreamCalls` stream, which multiplexes many calls.
 
 Messages are batched in both directions, because at high rates the per-frame overhead exceeds the
 cost of the payload.
@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections import deque
 from typing import TypeVar
 
-import msgspec
-
-from skep.domain.base import Pairs, Struct, wire_name
+from skep.domain.base import Pairs, Struct
 
 CONTROL = "skep.v1.Control/"
-METHOD = f"{CONTROL}Calls"
+METHOD = f"{CONTROL}StreamCalls"
 
 # Maximum total size of the messages that are batched into one frame.
 FRAME_BYTES = 256 * 1024
@@ -27,7 +25,7 @@ class Call(Struct, frozen=True, kw_only=True):
     """Chosen by the client and repeated in the response."""
     method: str
     """Method name, such as "GetNode". Methods outside the control API include their service:
-    "skep.v1.People/ListUsers".
+    "skep.v1.Users/ListUsers".
     """
     data: bytes = b""
     """The encoded request."""
@@ -49,7 +47,6 @@ class CallFailure(Struct, frozen=True, kw_only=True):
     details: Pairs = ()
 
 
-@wire_name("CallAnswer")
 class CallResponse(Struct, frozen=True, kw_only=True):
     """The response to the call with this `id`: either `data` or `failure`."""
 
@@ -58,11 +55,10 @@ class CallResponse(Struct, frozen=True, kw_only=True):
     failure: CallFailure | None = None
 
 
-@wire_name("AnswerBatch")
 class ResponseBatch(Struct, frozen=True, kw_only=True):
     """Responses that are sent in one frame, in any order."""
 
-    responses: tuple[CallResponse, ...] = msgspec.field(default=(), name="answers")
+    responses: tuple[CallResponse, ...] = ()
 
 
 def full_name(method: str) -> str:

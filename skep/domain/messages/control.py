@@ -12,13 +12,19 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
-import msgspec
-
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.messages.endpoints import Diagnosis
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.nodes import Availability, Node
-from skep.domain.rows.objects import Cluster, Config, Network, ProcessUse, Revision, Service, Task
+from skep.domain.rows.objects import (
+    Cluster,
+    Config,
+    Network,
+    ProcessPolicy,
+    Revision,
+    Service,
+    Task,
+)
 from skep.domain.rows.problems import Phase, Problem
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.order import Dependency
@@ -37,20 +43,20 @@ class GetRequest(Struct, frozen=True, kw_only=True):
     """Requests one object by ID, unique ID prefix or name."""
 
     ref: str
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class GetClusterRequest(Struct, frozen=True, kw_only=True):
     """Requests the cluster object and the current leader."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
     """Changes the cluster's settings. Absent fields are left unchanged."""
 
     request_id: str
-    processes: ProcessUse | None = None
+    processes: ProcessPolicy | None = None
     node_timeout_ns: int | None = None
 
 
@@ -72,7 +78,7 @@ class GetClusterResponse(Struct, frozen=True, kw_only=True):
 class ListNodesRequest(Struct, frozen=True, kw_only=True):
     """Requests all nodes."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListNodesResponse(Struct, frozen=True, kw_only=True):
@@ -185,7 +191,7 @@ class RemoveNodeRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     ref: str
-    force: bool = msgspec.field(default=False, name="is_forced")
+    force: bool = False
     """Remove the node regardless of its state."""
 
 
@@ -273,7 +279,7 @@ class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
     """Requests the retained revisions of a service."""
 
     service: str
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListRevisionsResponse(Struct, frozen=True, kw_only=True):
@@ -287,7 +293,7 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
     """Requests all services, or only the services of `stack`."""
 
     stack: str | None = None
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
     include_stacks: bool = False
     """Also return the view of that stack, or of all stacks."""
 
@@ -425,9 +431,9 @@ class ListTasksRequest(Struct, frozen=True, kw_only=True):
     service: str | None = None
     node: str | None = None
     stack: str | None = None
-    all: bool = msgspec.field(default=False, name="is_all")
+    all: bool = False
     """Include tasks that have terminated."""
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
     page_size: int = 0
     """Maximum number of tasks to return. Without paging, more than 30,000 tasks may not fit into a
     message.
@@ -474,7 +480,7 @@ class ListNetworksRequest(Struct, frozen=True, kw_only=True):
     """Requests all networks, or only the networks of `stack`."""
 
     stack: str | None = None
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListNetworksResponse(Struct, frozen=True, kw_only=True):
@@ -498,7 +504,7 @@ class DiagnoseNetworkResponse(Struct, frozen=True, kw_only=True):
     """The store version on the manager that handled the call."""
     diagnoses: tuple[Diagnosis, ...] = ()
     """Sorted by node name."""
-    unresponsive: Pairs = msgspec.field(default=(), name="silent")
+    unresponsive: Pairs = ()
     """Nodes whose netproxy did not respond, each with the reason."""
     differences: tuple[str, ...] = ()
     """Differences between the state on the nodes and on the managers."""
@@ -522,14 +528,14 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     spec: StackSpec
-    prune: bool = msgspec.field(default=False, name="is_prune")
+    prune: bool = False
     """Remove services that are no longer in the spec."""
     resolve_image: ResolveImage = ResolveImage.ALWAYS
-    keep_on_failure: bool = msgspec.field(default=False, name="is_kept")
+    keep_on_failure: bool = False
     """Do not roll back on failure. By default, a failure rolls all services back to the last
     complete revision.
     """
-    is_rollback: bool = False
+    rollback: bool = False
     """Deploy as a rollback, which does not wait for dependencies or run jobs."""
     lifetime_ns: int | None = None
     """Makes a new stack a preview with this lifetime. The preview and its volumes are removed when
@@ -564,7 +570,7 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
     """Requests the retained revisions of a stack."""
 
     stack: str
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
     rollback_to: int = 0
     """The revision to check for `downgrades`, or 0 to skip the check."""
 
@@ -613,13 +619,13 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     updated: tuple[str, ...] = ()
     unchanged: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
-    kept: tuple[str, ...] = ()
+    retained: tuple[str, ...] = ()
     """Running services that are no longer in the stack's spec and were not pruned."""
     networks_created: tuple[str, ...] = ()
     image_problems: Pairs = ()
     """Image resolution errors, by service. See `Service`."""
     scaled_down: tuple[ScaledDown, ...] = ()
-    jobs_kept: tuple[str, ...] = ()
+    retained_jobs: tuple[str, ...] = ()
     """Jobs that the rollback did not rerun."""
     preview_notes: tuple[str, ...] = ()
     """The changes made to a preview's spec for isolation."""
@@ -640,7 +646,7 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
 class ListStacksRequest(Struct, frozen=True, kw_only=True):
     """Requests all stacks."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListStacksResponse(Struct, frozen=True, kw_only=True):
@@ -667,8 +673,8 @@ class WatchRequest(Struct, frozen=True, kw_only=True):
     """Any of "node", "service", "task", "stack", "network", "config" and "secret". Empty selects
     all of them.
     """
-    is_batched: bool = False
-    """Allow events to carry further events in `more`, which is cheaper at high change rates."""
+    batch_events: bool = False
+    """Allow events to carry further events in `batch`, which is cheaper at high change rates."""
 
 
 class WatchEvent(Struct, frozen=True, kw_only=True):
@@ -691,7 +697,7 @@ class WatchEvent(Struct, frozen=True, kw_only=True):
     network: Network | None = None
     config: Config | None = None
     secret: SecretView | None = None
-    more: tuple[WatchEvent, ...] = ()
+    batch: tuple[WatchEvent, ...] = ()
     """The events that follow this one."""
 
 

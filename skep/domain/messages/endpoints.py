@@ -6,8 +6,6 @@ carries `from_version`. A netproxy at any other version requests the complete st
 
 from __future__ import annotations
 
-import msgspec
-
 from skep.domain.base import (
     ClusterId,
     NetworkId,
@@ -18,7 +16,6 @@ from skep.domain.base import (
     TaskId,
     lookup,
     redacted_repr,
-    wire_name,
 )
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, parse_addresses
 from skep.domain.mesh import MeshLocation
@@ -66,7 +63,6 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """Whether the task is on a lost node or is not allowed to start yet."""
 
 
-@wire_name("NetworkPlace")
 class NetworkAttachment(Struct, frozen=True, kw_only=True):
     """A service's attachment to a network, with its aliases on that network."""
 
@@ -108,7 +104,7 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """The task ports that Traefik connects to."""
     stack: str = ""
     """Name of the service's stack, if any."""
-    created_at_ns: int = msgspec.field(default=0, name="created_ns")
+    created_at_ns: int = 0
     """The service's creation time. Set only if it has Traefik labels."""
     claims: tuple[Claim, ...] = ()
     """The service's route claims, if it has Traefik labels."""
@@ -152,12 +148,12 @@ class NetworkEntry(Struct, frozen=True, kw_only=True):
     is_internal: bool = False
     is_ingress: bool = False
     is_encrypted: bool = False
-    more_subnets: tuple[str, ...] = ()
+    extra_subnets: tuple[str, ...] = ()
 
     @property
     def subnets(self) -> tuple[str, ...]:
         """All subnets of the network, oldest first."""
-        return (self.subnet, *self.more_subnets)
+        return (self.subnet, *self.extra_subnets)
 
 
 class NodeEntry(Struct, frozen=True, kw_only=True):
@@ -187,7 +183,6 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """False if `other_addresses` is unknown, because the node or the manager runs Skep 0.2.0."""
 
 
-@wire_name("NetworkQuestion")
 class NetworkQuery(Struct, frozen=True, kw_only=True):
     """Requests a node's view of the network, or how `name` resolves for the task `task_id`.
 
@@ -216,7 +211,6 @@ class Probe(Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-@wire_name("NameAnswer")
 class NameResolution(Struct, frozen=True, kw_only=True):
     """The result of resolving a name for one task."""
 
@@ -227,7 +221,7 @@ class NameResolution(Struct, frozen=True, kw_only=True):
     service: str = ""
     addresses: tuple[str, ...] = ()
     probes: tuple[Probe, ...] = ()
-    reason: str = msgspec.field(default="", name="why")
+    reason: str = ""
     sharing: tuple[str, ...] = ()
     """Other services with the same name. Their addresses are included in `addresses`."""
 
@@ -235,7 +229,7 @@ class NameResolution(Struct, frozen=True, kw_only=True):
 class Diagnosis(Struct, frozen=True, kw_only=True):
     """One node's view of the network."""
 
-    question_id: str
+    query_id: str
     node_id: NodeId
     plane: str = ""
     held_version: int = 0
@@ -246,8 +240,8 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     """Differences between the applied state and the state of the kernel or the netproxy's
     workers.
     """
-    details: tuple[str, ...] = msgspec.field(default=(), name="facts")
-    answer: NameResolution | None = None
+    details: tuple[str, ...] = ()
+    resolution: NameResolution | None = None
     paths: PathCheck = PathCheck()
     """The node's failed data paths. `results` is omitted, because a cluster has too many."""
     warnings: tuple[str, ...] = ()
@@ -273,7 +267,7 @@ class RouterFiles(Struct, frozen=True, kw_only=True):
     certificates: tuple[RouterCertificate, ...] = ()
     challenges: Pairs = ()
     """Responses to ACME challenges, by token."""
-    is_here: bool = True
+    is_local: bool = True
     """False if the node no longer runs a router."""
     ports: tuple[int, ...] = ()
     """The router's HTTP and HTTPS ports."""
@@ -288,7 +282,7 @@ class LostNodes(Struct, frozen=True, kw_only=True):
 class EndpointUpdate(Struct, frozen=True, kw_only=True):
     """An incremental or complete update on the endpoint stream.
 
-    An empty update only advances the version. An update with `question`, `managers`, `router`,
+    An empty update only advances the version. An update with `query`, `managers`, `router`,
     `lost` or `suspects` has no other content and does not advance the version.
     """
 
@@ -304,7 +298,7 @@ class EndpointUpdate(Struct, frozen=True, kw_only=True):
     removed_nodes: tuple[NodeId, ...] = ()
     networks: tuple[NetworkEntry, ...] = ()
     removed_networks: tuple[NetworkId, ...] = ()
-    question: NetworkQuery | None = None
+    query: NetworkQuery | None = None
     managers: tuple[str, ...] = ()
     """Control addresses of all managers."""
     router: RouterFiles | None = None
@@ -385,7 +379,7 @@ def project_network(network: Network, *, is_mesh: bool = False) -> NetworkEntry 
         is_internal=network.spec.is_internal,
         is_ingress=network.is_ingress,
         is_encrypted=network.spec.is_encrypted or is_mesh,
-        more_subnets=network.more_subnets,
+        extra_subnets=network.extra_subnets,
     )
 
 

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
-from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId, wire_name
+from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
@@ -225,7 +223,7 @@ class UsageReport(Struct, frozen=True, kw_only=True):
     """The node's wall time."""
     time_ns: int
     """The node's monotonic time."""
-    cpus: int = msgspec.field(name="processors")
+    cpus: int
     """Number of CPUs on the node."""
 
 
@@ -301,7 +299,6 @@ class ExecHeader(Struct, frozen=True, kw_only=True):
     stream_id: str
 
 
-@wire_name("ExecAnswer")
 class ExecWorkerMessage(Struct, frozen=True, kw_only=True):
     """A frame from the worker. Exactly one field is set."""
 

@@ -6,8 +6,6 @@ are write-only: the views have no field for them.
 
 from __future__ import annotations
 
-import msgspec
-
 from skep.domain.base import Pairs, Struct, redacted_repr
 from skep.domain.rows.objects import Config, Volume
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
@@ -19,7 +17,7 @@ class CreateConfigRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     spec: ConfigSpec
     stack: str = ""
-    is_versioned: bool = False
+    versioned: bool = False
     """With `stack`, create a new version named NAME, NAME-2, NAME-3 and so on. If the stack already
     has a version with the same content, that version is returned with the given labels instead.
     """
@@ -39,7 +37,7 @@ class ListConfigsRequest(Struct, frozen=True, kw_only=True):
     """Requests all configs, or only the configs of `stack`."""
 
     stack: str | None = None
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListConfigsResponse(Struct, frozen=True, kw_only=True):
@@ -55,7 +53,7 @@ class CreateSecretRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     spec: SecretSpec
     stack: str = ""
-    is_versioned: bool = False
+    versioned: bool = False
 
 
 class SecretView(Struct, frozen=True, kw_only=True):
@@ -64,8 +62,8 @@ class SecretView(Struct, frozen=True, kw_only=True):
     id: str
     name: str
     version: int = 0
-    created_at_ns: int = msgspec.field(default=0, name="created_ns")
-    updated_at_ns: int = msgspec.field(default=0, name="updated_ns")
+    created_at_ns: int = 0
+    updated_at_ns: int = 0
     labels: Pairs = ()
     stack: str = ""
     services: tuple[str, ...] = ()
@@ -76,7 +74,7 @@ class ListSecretsRequest(Struct, frozen=True, kw_only=True):
     """Requests all secrets, or only the secrets of `stack`."""
 
     stack: str | None = None
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListSecretsResponse(Struct, frozen=True, kw_only=True):
@@ -106,14 +104,14 @@ class RegistryView(Struct, frozen=True, kw_only=True):
     name: str
     username: str
     version: int = 0
-    created_at_ns: int = msgspec.field(default=0, name="created_ns")
-    updated_at_ns: int = msgspec.field(default=0, name="updated_ns")
+    created_at_ns: int = 0
+    updated_at_ns: int = 0
 
 
 class ListRegistriesRequest(Struct, frozen=True, kw_only=True):
     """Requests all registries."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListRegistriesResponse(Struct, frozen=True, kw_only=True):
@@ -149,14 +147,14 @@ class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
     """The node with the copy of the volume to use. By default, the slots start with an empty volume
     on any suitable node.
     """
-    accepts_partial: bool = False
+    accept_partial: bool = False
     """Accept the partial data left by an interrupted restore."""
 
 
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):
     """Requests all volumes, and the bind mounts that are waiting for a restore."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
     bind_mounts: bool = False
     """Also list the locations of all other bind mounts; see `Volume.is_bind`."""
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping, Sequence
 
-import msgspec
-
-from skep.domain.base import Struct, wire_name
+from skep.domain.base import Struct
 
 STEP_S = 5
 """Nodes take samples at multiples of this interval."""
@@ -53,7 +51,6 @@ by latency bucket. Only plain HTTP requests have a latency.
 """
 
 
-@wire_name("Reading")
 class Sample(Struct, frozen=True, kw_only=True):
     """A resource usage or traffic sample from one metrics source, covering the time since the
     previous sample.
@@ -66,14 +63,13 @@ class Sample(Struct, frozen=True, kw_only=True):
     """A task's slot, a port, a host, a host and protocol, or a revision number."""
 
 
-@wire_name("Moment")
 class SampleBatch(Struct, frozen=True, kw_only=True):
     """A node's samples at time `at_s`, in Unix seconds."""
 
     at_s: int
-    samples: tuple[Sample, ...] = msgspec.field(default=(), name="readings")
+    samples: tuple[Sample, ...] = ()
     details: tuple[Sample, ...] = ()
-    """Samples by protocol and revision. Release 0.2.0 would reject them in `readings`."""
+    """Samples by protocol and revision. Release 0.2.0 would reject them in `samples`."""
 
 
 def create_batch(at_s: int, samples: Sequence[Sample]) -> SampleBatch:
@@ -90,7 +86,7 @@ class HistoryReport(Struct, frozen=True, kw_only=True):
 
     now_s: int
     """The node's wall time, which managers use to correct for clock skew."""
-    batches: tuple[SampleBatch, ...] = msgspec.field(default=(), name="moments")
+    batches: tuple[SampleBatch, ...] = ()
 
 
 class HistoryReportResponse(Struct, frozen=True, kw_only=True):
@@ -137,7 +133,7 @@ class FollowHistoryResponse(Struct, frozen=True, kw_only=True):
     has_more: bool = False
 
 
-class HistoryOf(enum.Enum):
+class HistoryScope(enum.Enum):
     """The object types that have time series."""
 
     STACKS = "stacks"
@@ -155,7 +151,7 @@ class HistoryOf(enum.Enum):
 class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     """Requests the time series of one type of object."""
 
-    of: HistoryOf
+    scope: HistoryScope
     names: tuple[str, ...] = ()
     """Objects to include, such as the task "shop_web.1". Ports, hosts, protocols and revisions can
     also be selected by service name. Defaults to all.
@@ -167,10 +163,9 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     60, and values of 900 or more a multiple of 900. Ranges longer than one hour require at least
     900.
     """
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
-@wire_name("Curve")
 class Series(Struct, frozen=True, kw_only=True):
     """A time series for one metric of one object."""
 
@@ -181,12 +176,11 @@ class Series(Struct, frozen=True, kw_only=True):
     """Points without samples are NaN. A router that had no requests reports a rate of 0."""
 
 
-@wire_name("Mark")
 class Annotation(Struct, frozen=True, kw_only=True):
     """An event that may explain a change in a time series."""
 
     at_s: int
-    what: str
+    kind: str
     """The kind of event, such as a rollout, a crash or a drain."""
     text: str
     service: str = ""
@@ -196,9 +190,9 @@ class Annotation(Struct, frozen=True, kw_only=True):
 
 
 class GetHistoryResponse(Struct, frozen=True, kw_only=True):
-    """Time series and their annotations. The series start at `first_s`, in Unix seconds."""
+    """Time series and their annotations. The series start at `first_at_s`, in Unix seconds."""
 
-    first_s: int
+    first_at_s: int
     step_s: int
-    series: tuple[Series, ...] = msgspec.field(default=(), name="curves")
-    annotations: tuple[Annotation, ...] = msgspec.field(default=(), name="marks")
+    series: tuple[Series, ...] = ()
+    annotations: tuple[Annotation, ...] = ()

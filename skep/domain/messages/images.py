@@ -6,8 +6,6 @@ request has a number that its response repeats. Blob parts get no response.
 
 from __future__ import annotations
 
-import msgspec
-
 from skep.domain.base import Struct
 from skep.domain.rows.images import Blob, Image
 
@@ -133,11 +131,11 @@ class PulledSources(Struct, frozen=True, kw_only=True):
     """Peers to try first. They relay the image as it arrives, so only the very first node pulls
     from the registry.
     """
-    others: tuple[str, ...] = ()
+    fallbacks: tuple[str, ...] = ()
     """Peers that may already have the complete image."""
-    is_keeper: bool = False
+    is_cache_node: bool = False
     """Whether the calling node should retain its copy for its peers."""
-    are_others: bool = False
+    has_fallbacks: bool = False
     """Whether any other node could need the image. If not, nothing is shared."""
 
 
@@ -164,7 +162,7 @@ class ImageReport(Struct, frozen=True, kw_only=True):
 
     digest: str = ""
     problem: str = ""
-    needs_space: bool = msgspec.field(default=False, name="needs_room")
+    needs_space: bool = False
     """The node is short of disk space. The cluster may delete an image that no service uses."""
 
 
@@ -172,7 +170,7 @@ class ImageReportResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges an `ImageReport`."""
 
 
-class ImageNeedsRequest(Struct, frozen=True, kw_only=True):
+class GetImageNeedsRequest(Struct, frozen=True, kw_only=True):
     """Queries which images are still in use, before a node garbage-collects them."""
 
     references: tuple[str, ...] = ()
@@ -192,7 +190,7 @@ class NeededImage(Struct, frozen=True, kw_only=True):
 
 
 class ImageNeeds(Struct, frozen=True, kw_only=True):
-    """The response to an `ImageNeedsRequest`. References that it omits are not needed."""
+    """The response to an `GetImageNeedsRequest`. References that it omits are not needed."""
 
     images: tuple[NeededImage, ...] = ()
 
@@ -221,7 +219,7 @@ class BlobData(Struct, frozen=True, kw_only=True):
 class ListImagesRequest(Struct, frozen=True, kw_only=True):
     """Requests the images in the built-in registry."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListImagesResponse(Struct, frozen=True, kw_only=True):

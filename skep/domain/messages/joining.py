@@ -5,8 +5,6 @@ from __future__ import annotations
 import base64
 import re
 
-import msgspec
-
 from skep.domain.base import ClusterId, NodeId, Struct, redacted_repr
 from skep.domain.identity import IssuedIdentity
 from skep.domain.mesh import MeshLocation
@@ -132,7 +130,7 @@ class LeaveRequest(Struct, frozen=True, kw_only=True):
     would be rejected or would interrupt a running job.
     """
 
-    force: bool = msgspec.field(default=False, name="is_forced")
+    force: bool = False
     """Leave even if volume data would be lost with the node."""
     machine: MachineClaim | None = None
     """The calling machine. Both calls are rejected if it is a duplicate of the node."""
@@ -146,9 +144,9 @@ class GetJoinTokenRequest(Struct, frozen=True, kw_only=True):
     """Requests the join token for `role`. An expired token is replaced automatically."""
 
     role: NodeRole
-    rotate: bool = msgspec.field(default=False, name="is_rotated")
+    rotate: bool = False
     """Replace the token and invalidate the previous one."""
-    life_s: int | None = None
+    lifetime_s: int | None = None
     """Lifetime of a new token in seconds, or 0 for unlimited. Defaults to the previous token's
     lifetime.
     """
@@ -159,7 +157,7 @@ class GetJoinTokenResponse(Struct, frozen=True, kw_only=True):
 
     token: str
     managers: tuple[str, ...]
-    expires_at_ns: int | None = msgspec.field(default=None, name="expires_ns")
+    expires_at_ns: int | None = None
     """Wall time at which the token expires. If absent, it is valid as long as the root
     certificate.
     """
@@ -187,7 +185,7 @@ class RotateRootRequest(Struct, frozen=True, kw_only=True):
 
     count: int = 0
     """The rotation counter that Docker clients send. Repeating the previous value has no effect."""
-    force: bool = msgspec.field(default=False, name="is_forced")
+    force: bool = False
     """Instead of starting a rotation, finish the current one without the nodes that are down. Those
     nodes must join again.
     """
@@ -199,7 +197,7 @@ class AuthorityView(Struct, frozen=True, kw_only=True):
     serial: int
     root: str
     """SHA-256 of the root certificate, in hexadecimal."""
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    expires_at_ns: int
     is_rotating: bool = False
     nodes: int = 0
     waiting: tuple[str, ...] = ()

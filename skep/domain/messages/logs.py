@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
 from skep.domain.base import Pairs, Struct, TaskId
 
 
@@ -16,7 +14,7 @@ class LogStream(enum.Enum):
     STDERR = "stderr"
 
 
-class LogsRequest(Struct, frozen=True, kw_only=True):
+class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     """Requests task logs."""
 
     services: tuple[str, ...] = ()
@@ -25,17 +23,17 @@ class LogsRequest(Struct, frozen=True, kw_only=True):
     """Include these tasks."""
     tail: int | None = None
     """Number of most recent lines per task. Defaults to all. Setting it excludes tasks that have
-    exited and been replaced, unless `has_replaced` is set.
+    exited and been replaced, unless `include_replaced` is set.
     """
     since_ns: int | None = None
     """Wall time of the oldest line to return."""
-    follow: bool = msgspec.field(default=False, name="is_follow")
+    follow: bool = False
     """Keep streaming new lines, including those of tasks and services that are created later."""
     positions: Pairs = ()
     """The position of the last received event, by task ID. These tasks resume from there,
     regardless of `tail` and `since_ns`.
     """
-    has_replaced: bool = False
+    include_replaced: bool = False
     stacks: tuple[str, ...] = ()
     """Include all retained tasks of all services in these stacks."""
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
-from skep.domain.base import ClusterId, NodeId, Struct, wire_name
+from skep.domain.base import ClusterId, NodeId, Struct
 from skep.domain.messages.sleep import ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 
@@ -24,10 +22,9 @@ class ManagerElection(Struct, frozen=True, kw_only=True):
 
     term: int
     at_ns: int
-    reason: str = msgspec.field(name="why")
+    reason: str
 
 
-@wire_name("ManagerFigures")
 class ManagerMetrics(Struct, frozen=True, kw_only=True):
     """A manager's self-reported Raft and disk metrics."""
 
@@ -64,12 +61,11 @@ class ManagerView(Struct, frozen=True, kw_only=True):
     is_reachable: bool = False
     lag: int | None = None
     """Replication lag behind the leader, in log entries, if known."""
-    metrics: ManagerMetrics | None = msgspec.field(default=None, name="figures")
+    metrics: ManagerMetrics | None = None
     """Absent if the manager is unreachable."""
 
 
-@wire_name("FiguresRequest")
-class ManagerMetricsRequest(Struct, frozen=True, kw_only=True):
+class GetManagerMetricsRequest(Struct, frozen=True, kw_only=True):
     """Requests another manager's metrics."""
 
 
@@ -109,7 +105,7 @@ class TransferLeadershipRequest(Struct, frozen=True, kw_only=True):
     raft_id: int | None = None
 
 
-class ManagersChanged(Struct, frozen=True, kw_only=True):
+class ChangeManagersResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges a change to the managers."""
 
 
@@ -156,11 +152,11 @@ class ManagerReportResponse(Struct, frozen=True, kw_only=True):
     suspects: PathSuspects = PathSuspects()
 
 
-class BackupRequest(Struct, frozen=True, kw_only=True):
+class BackupClusterRequest(Struct, frozen=True, kw_only=True):
     """Requests a snapshot of the database, taken after the call is received."""
 
 
-class BackupHead(Struct, frozen=True, kw_only=True):
+class BackupHeader(Struct, frozen=True, kw_only=True):
     """The header of a backup."""
 
     cluster_id: ClusterId
@@ -172,12 +168,12 @@ class BackupHead(Struct, frozen=True, kw_only=True):
     """The Skep version of the manager that wrote the backup."""
 
 
-class BackupPart(Struct, frozen=True, kw_only=True):
+class BackupChunk(Struct, frozen=True, kw_only=True):
     """One part of a backup stream: the header, a chunk of the snapshot, or the end marker.
 
     A backup is incomplete without the final part, which has `is_last` set.
     """
 
-    head: BackupHead | None = None
-    chunk: bytes = msgspec.field(default=b"", name="piece")
+    head: BackupHeader | None = None
+    chunk: bytes = b""
     is_last: bool = False

@@ -13,7 +13,7 @@ PATHS_LIMIT = 512
 """Maximum number of paths in a request. The node uses a thread for each."""
 
 
-class PathState(enum.Enum):
+class HostPathState(enum.Enum):
     """What a node found at a path."""
 
     UNKNOWN = "unknown"
@@ -39,7 +39,7 @@ class PathRequest(Struct, frozen=True, kw_only=True):
 class PathStatus(Struct, frozen=True, kw_only=True):
     """The state of one path on one node."""
 
-    state: PathState = PathState.UNKNOWN
+    state: HostPathState = HostPathState.UNKNOWN
     identity: str = ""
     """Distinguishes the file from all others on any machine; see `skep.runtime.fileidentity`."""
 

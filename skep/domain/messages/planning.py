@@ -69,7 +69,7 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     networks_created: tuple[str, ...] = ()
     files_created: tuple[str, ...] = ()
     """Names of the configs and secrets to be created."""
-    kept: tuple[str, ...] = ()
+    retained: tuple[str, ...] = ()
     """Services that are no longer in the stack's spec."""
     is_changed: bool = False
     renamed: Pairs = ()

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
 from skep.domain.base import (
     ClusterId,
     NodeId,
@@ -18,7 +16,6 @@ from skep.domain.base import (
     TaskId,
     VolumeId,
     redacted_repr,
-    wire_name,
 )
 from skep.domain.messages.execution import ExecStreamRequest
 from skep.domain.messages.livemetrics import (
@@ -209,7 +206,6 @@ class FileDependency(Struct, frozen=True, kw_only=True):
         return redacted_repr(self, "data")
 
 
-@wire_name("RegistryLogin")
 class RegistryCredentials(Struct, frozen=True, kw_only=True):
     """Credentials for the registry of a task's image. Workers keep them in memory only."""
 
@@ -240,7 +236,7 @@ class AssignmentSet(Struct, frozen=True, kw_only=True):
     files_removed: tuple[str, ...] = ()
     """IDs of the configs and secrets that no task uses anymore."""
     logins: tuple[RegistryCredentials, ...] = ()
-    has_logins: bool = False
+    has_credentials: bool = False
     """Whether `logins` replaces all earlier registry credentials."""
 
 
@@ -256,7 +252,6 @@ class Drained(Struct, frozen=True, kw_only=True):
     task_ids: tuple[TaskId, ...]
 
 
-@wire_name("LogWanted")
 class TaskLogRequest(Struct, frozen=True, kw_only=True):
     """A log request for a single task."""
 
@@ -271,17 +266,17 @@ class LogStreamRequest(Struct, frozen=True, kw_only=True):
     """Requests task logs on a PublishLogs stream with this `stream_id`.
 
     The ID is random and known only to the worker that receives it. The request ends when the
-    session ends, on `LogsCancelled`, or when the leader closes the stream.
+    session ends, on `LogsCanceled`, or when the leader closes the stream.
     """
 
     stream_id: str
     tasks: tuple[TaskLogRequest, ...]
     tail: int | None = None
     since_ns: int | None = None
-    follow: bool = msgspec.field(default=False, name="is_follow")
+    follow: bool = False
 
 
-class LogsCancelled(Struct, frozen=True, kw_only=True):
+class LogsCanceled(Struct, frozen=True, kw_only=True):
     """Cancels a `LogStreamRequest`."""
 
     stream_id: str
@@ -293,7 +288,7 @@ class ManagerAddresses(Struct, frozen=True, kw_only=True):
     addresses: tuple[str, ...]
 
 
-class KeptImage(Struct, frozen=True, kw_only=True):
+class RetainedImage(Struct, frozen=True, kw_only=True):
     """An image that a node should replicate."""
 
     digest: str
@@ -312,7 +307,7 @@ class NodeDirective(Struct, frozen=True, kw_only=True):
     """The storage that the cluster provides."""
     removed_volumes: tuple[RemovedVolume, ...] = ()
     """Removed volumes whose files the node must delete."""
-    images: tuple[KeptImage, ...] = ()
+    images: tuple[RetainedImage, ...] = ()
     """Images that the node should store."""
     reboot: NodeReboot | None = None
     """An order to reboot, unless the machine has another boot ID by now."""
@@ -327,7 +322,7 @@ class LeaderMessage(Struct, frozen=True, kw_only=True):
     stored: StatusesStored | None = None
     drained: Drained | None = None
     logs: LogStreamRequest | None = None
-    logs_cancelled: LogsCancelled | None = None
+    logs_canceled: LogsCanceled | None = None
     image: ImageRequest | None = None
     exec: ExecStreamRequest | None = None
     managers: ManagerAddresses | None = None
@@ -368,7 +363,6 @@ class LogMessage(Struct, frozen=True, kw_only=True):
     page: LogPage | None = None
 
 
-@wire_name("LogAnswer")
 class PublishLogsResponse(Struct, frozen=True, kw_only=True):
     """An unused response type.
 

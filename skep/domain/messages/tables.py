@@ -6,12 +6,10 @@ dominate its startup time.
 
 from __future__ import annotations
 
-import msgspec
-
 from skep.domain.base import Struct
 
 
-class ShowRequest(Struct, frozen=True, kw_only=True):
+class GetTableRequest(Struct, frozen=True, kw_only=True):
     """Requests the rendered output of a CLI command."""
 
     command: str
@@ -20,15 +18,15 @@ class ShowRequest(Struct, frozen=True, kw_only=True):
     """The objects to show. Defaults to all objects of the kind."""
     filters: tuple[str, ...] = ()
     """Filters such as "name=web"."""
-    all: bool = msgspec.field(default=False, name="is_all")
-    no_trunc: bool = msgspec.field(default=False, name="is_whole")
+    all: bool = False
+    no_trunc: bool = False
     """Do not truncate values."""
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
-    has_certificates: bool = False
+    allow_stale: bool = False
+    include_certificates: bool = False
     """Include the certificate status of nodes."""
 
 
-class ShowResponse(Struct, frozen=True, kw_only=True):
+class GetTableResponse(Struct, frozen=True, kw_only=True):
     """A list or complete objects, as JSON. See `skep.listing.reads`."""
 
     json: str

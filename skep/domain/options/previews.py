@@ -24,7 +24,7 @@ _RUN, _CONTAINER = "services.task.run.", "services.task.run.container."
 _HOOKS = ("pre_start", "post_start", "pre_stop")
 
 CONTAINED = frozenset[str]().union(
-    _paths("", "replicas_kept created_paths dependencies.* omitted watch_ns local_paths.*"),
+    _paths("", "preserve_replicas created_paths dependencies.* omitted watch_ns local_paths.*"),
     _paths("networks.", "driver is_internal is_attachable is_encrypted options"),
     _paths("configs.", "data labels is_template"),
     _paths("secrets.", "data is_template"),

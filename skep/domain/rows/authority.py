@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import re
 
-import msgspec
-
 from skep.domain.base import Struct, redacted_repr
 from skep.domain.identity import Role
 from skep.domain.rows.objects import Object
@@ -24,7 +22,7 @@ class JoinKey(Struct, frozen=True, kw_only=True):
     """The 32 raw bytes from which the key is derived."""
     certificate: bytes
     """Signed by the root for the token's `id`. The token expires with this certificate."""
-    life_s: int = 0
+    lifetime_s: int = 0
     """Lifetime of this token and its successors in seconds, or 0 to last as long as the root."""
 
     def __repr__(self) -> str:
@@ -83,7 +81,7 @@ class Certificate(Object, frozen=True, kw_only=True):
 
     key: str
     """SHA-256 of the public key."""
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    expires_at_ns: int
     authority_serial: int
     """`Authority.serial` at the time of issue."""
 
@@ -91,7 +89,7 @@ class Certificate(Object, frozen=True, kw_only=True):
 class Revocation(Object, frozen=True, kw_only=True):
     """A revoked identity. Its ID is the `identity_id` of that identity."""
 
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    expires_at_ns: int
     """Wall time at which all of its certificates have expired and the row can be deleted."""
     reason: str
     key: str = ""

@@ -174,7 +174,7 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """The output of the failed command. Only admins and the stack's deployers receive it."""
     checked_at_ns: int = 0
     """When all backups were last read."""
-    damaged_at_ns: int = 0
+    corrupt_at_ns: int = 0
     """When corruption was last found."""
     garbage: tuple[BackupGarbage, ...] = ()
     cleanup_error: str = ""
@@ -202,7 +202,7 @@ class Backup(Object, frozen=True, kw_only=True):
     """The size of the content, before deduplication and compression."""
     is_possibly_inconsistent: bool = False
     """Whether a running task could write to the files while they were read."""
-    is_damaged: bool = False
+    is_corrupt: bool = False
     """Whether a later read found missing or corrupt data."""
     is_pinned: bool = False
     """Whether retention skips this backup, because the volume was lost or recreated after it."""
@@ -228,7 +228,7 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     is_failed: bool = False
     """Whether the latest run or cleanup failed."""
     is_overdue: bool = False
-    is_damaged: bool = False
+    is_corrupt: bool = False
     """Whether corruption was found, and no good backup has been made since."""
     reason: str = ""
     """A description of all problems, without task output or credentials."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import NodeId, Struct, wire_name
+from skep.domain.base import NodeId, Struct
 
 REPORTED_FAILURES_LIMIT = 16
 """Maximum number of failed paths that one netproxy lists in a report."""
@@ -25,7 +25,6 @@ class PathTransport(enum.Enum):
     MESH = "mesh"
 
 
-@wire_name("DataPathState")
 class PathState(enum.Enum):
     """The result of probing a path. SMALL_ONLY means that full-size packets are lost."""
 
@@ -48,7 +47,7 @@ class PathResult(Struct, frozen=True, kw_only=True):
     state: PathState = PathState.UNKNOWN
     port: int = 0
     """The transport's UDP port."""
-    is_heard: bool = False
+    is_received: bool = False
     """Whether the peer's probes arrive although the path is dead. If so, only the direction toward
     the peer is blocked.
     """

@@ -9,8 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 
-import msgspec
-
 from skep.domain.base import NodeId, Pairs, Struct, lookup, replace
 from skep.domain.digest import is_digest
 from skep.domain.rows.nodes import Node, NodeState
@@ -64,7 +62,7 @@ class Image(Object, frozen=True, kw_only=True):
     blobs: tuple[Blob, ...] = ()
     """All blobs of the image, starting with the manifest."""
     copies: tuple[ImageCopy, ...] = ()
-    pushed_at_ns: int = msgspec.field(default=0, name="pushed_ns")
+    pushed_at_ns: int = 0
     """Wall time of the most recent push."""
     owner: str = ""
     """The deployer that the image is charged to for quota purposes."""

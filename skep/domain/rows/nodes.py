@@ -6,8 +6,6 @@ import enum
 import re
 from typing import NamedTuple
 
-import msgspec
-
 from skep.domain import wire_text
 from skep.domain.address import VXLAN_PORT, WIREGUARD_PORT, is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup, replace
@@ -119,7 +117,7 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     cpu_nano: int = 0
     memory_bytes: int = 0
     engines: tuple[str, ...] = ()
-    attributes: Pairs = msgspec.field(default=(), name="notes")
+    attributes: Pairs = ()
     """Additional properties of the node, by name."""
     plane: str = ""
     """The data plane of the node's netproxy, or "" if it has none."""
@@ -263,7 +261,7 @@ class Node(Object, frozen=True, kw_only=True):
     """The role that an operator last requested."""
     storage_role: str = ""
     """The node's role in shared storage: "copy", "arbiter" or ""."""
-    jobs_end_ns: int | None = None
+    jobs_end_at_ns: int | None = None
     """While the node is drained, job tasks that have already started may run until this time."""
     removed_volumes: tuple[RemovedVolume, ...] = ()
     """Volumes that are pending deletion. Until a volume is deleted, tasks that use a volume with

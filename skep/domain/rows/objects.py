@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
 from skep.domain.base import (
     ConfigId,
     NetworkId,
@@ -27,7 +25,6 @@ from skep.domain.base import (
     VolumeId,
     redacted_repr,
     replace,
-    wire_name,
 )
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
@@ -60,11 +57,11 @@ class Object(Struct, frozen=True, kw_only=True):
     id: str
     namespace: str = NAMESPACE
     version: int = 0
-    created_at_ns: int = msgspec.field(default=0, name="created_ns")
-    updated_at_ns: int = msgspec.field(default=0, name="updated_ns")
+    created_at_ns: int = 0
+    updated_at_ns: int = 0
 
 
-class ProcessUse(enum.Enum):
+class ProcessPolicy(enum.Enum):
     """The policy for who may run tasks as host processes, without a container."""
 
     DEPLOYERS = "deployers"
@@ -87,7 +84,7 @@ class Cluster(Object, frozen=True, kw_only=True):
     """The prefix length of subnets that are allocated from the pools."""
     default_engine: str = PROCESS
     """The engine for services in stack files that do not specify one."""
-    processes: ProcessUse = ProcessUse.DEPLOYERS
+    processes: ProcessPolicy = ProcessPolicy.DEPLOYERS
     """Who may use the "process" engine."""
     node_timeout_ns: int = MIN_NODE_TIMEOUT_NS
     """How long a node may be silent before it is marked down and its tasks are replaced."""
@@ -117,13 +114,13 @@ class Network(Object, frozen=True, kw_only=True):
     is_removing: bool = False
     """The network is marked for removal, and is deleted once no task is attached to it."""
     owner: str = ""
-    more_subnets: tuple[str, ...] = ()
+    extra_subnets: tuple[str, ...] = ()
     """Subnets that were added when the network ran out of addresses. They are never removed."""
 
     @property
     def subnets(self) -> tuple[str, ...]:
         """All subnets of the network, oldest first. Empty until one is allocated."""
-        return (self.subnet, *self.more_subnets) if self.subnet else ()
+        return (self.subnet, *self.extra_subnets) if self.subnet else ()
 
 
 class Vip(Struct, frozen=True, kw_only=True):
@@ -354,7 +351,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """The engine's container ID, as raw bytes rather than hex."""
     memory_kills: int = 0
     """Number of the task's processes that were OOM-killed while the task kept running."""
-    memory_killed_at_ns: int = msgspec.field(default=0, name="memory_killed_ns")
+    memory_killed_at_ns: int = 0
     """Time of the last OOM kill, or 0 if there has been none recently."""
     volumes: Pairs = ()
     """The anonymous volumes that its container mounts, including those that the image declares, as
@@ -428,17 +425,17 @@ class Task(Object, frozen=True, kw_only=True):
     """The restart count within the current slot and task revision."""
     start_at_ns: int | None = None
     """The earliest wall time at which a replacement may start, given the restart delay."""
-    healthy_at_ns: int | None = msgspec.field(default=None, name="healthy_ns")
+    healthy_at_ns: int | None = None
     """When the leader recorded that the task became healthy."""
-    finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
+    finished_at_ns: int | None = None
     """When the leader recorded that the task reached a terminal state."""
-    unhealthy_at_ns: int | None = msgspec.field(default=None, name="sick_ns")
+    unhealthy_at_ns: int | None = None
     """When the leader recorded that the task stopped being healthy."""
     attachments: tuple[Attachment, ...] = ()
     """The task's addresses on its networks, set by the allocator. They include the ingress network
     if the service publishes ports there.
     """
-    lost_at_ns: int | None = msgspec.field(default=None, name="lost_ns")
+    lost_at_ns: int | None = None
     """When managers declared the task's node lost. The task's state is unknown until its worker
     reports it again, which clears this field.
     """
@@ -611,7 +608,6 @@ class Secret(Object, frozen=True, kw_only=True):
     owner: str = ""
 
 
-@wire_name("VolumePlace")
 class VolumeLocation(Struct, frozen=True, kw_only=True):
     """A volume's location: the node, and the slot and engine if known."""
 
@@ -629,7 +625,6 @@ class VolumeLocation(Struct, frozen=True, kw_only=True):
     """
 
 
-@wire_name("LostPlace")
 class LostVolume(Struct, frozen=True, kw_only=True):
     """A service slot that lost its volume to a node removal or a cluster restore.
 
@@ -680,7 +675,7 @@ class Volume(Object, frozen=True, kw_only=True):
 
     id: VolumeId
     name: str
-    locations: tuple[VolumeLocation, ...] = msgspec.field(default=(), name="places")
+    locations: tuple[VolumeLocation, ...] = ()
     """For a node-local volume, the nodes that hold it, oldest first. They determine where future
     tasks run.
     """
@@ -695,7 +690,7 @@ class Volume(Object, frozen=True, kw_only=True):
     lost: tuple[LostVolume, ...] = ()
     """The slots that have lost their copy."""
     owner: str = ""
-    former_locations: tuple[VolumeLocation, ...] = msgspec.field(default=(), name="former_places")
+    former_locations: tuple[VolumeLocation, ...] = ()
     """Previous locations that still hold files after their slots moved."""
     is_expired: bool = False
     """Whether the volume belonged to an expired or removed preview. It is deleted with its files
@@ -790,7 +785,7 @@ class IdempotencyRecord(Object, frozen=True, kw_only=True):
     method: str
     digest: str = ""
     """SHA-256 of the request."""
-    answer: bytes
+    response: bytes
     """The encoded response."""
     caller: str = ""
     """Set if the call changed something. The row then also serves as an audit log entry; see
@@ -801,7 +796,7 @@ class IdempotencyRecord(Object, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the response redacted, as it may contain an unlock key."""
-        return redacted_repr(self, "answer")
+        return redacted_repr(self, "response")
 
 
 def default_hostname(task_id: TaskId) -> str:

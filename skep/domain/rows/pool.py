@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-import msgspec
-
 from skep.domain.address import is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, lookup, replace
 from skep.domain.rows.objects import Object
@@ -94,7 +92,7 @@ class EnableStorageRequest(Struct, frozen=True, kw_only=True):
 class GetStorageRequest(Struct, frozen=True, kw_only=True):
     """Requests the state of the cluster's shared storage."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class StorageView(Struct, frozen=True, kw_only=True):

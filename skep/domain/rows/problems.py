@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
 from skep.domain.base import Pairs, Struct
 from skep.domain.wire_text import parse_port_error
 
@@ -71,7 +69,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     """The reason why a task is waiting or has failed."""
 
     code: ProblemCode = ProblemCode.OTHER
-    details: Pairs = msgspec.field(default=(), name="facts")
+    details: Pairs = ()
 
 
 def port_cause(error: str) -> Cause:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
 from skep.domain.base import NodeId, StackId, Struct
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, StackUpdate
@@ -76,7 +74,7 @@ class Stack(Object, frozen=True, kw_only=True):
     """The stack is marked for removal and is waiting for its services to stop in dependency
     order.
     """
-    expires_at_ns: int | None = msgspec.field(default=None, name="expires_ns")
+    expires_at_ns: int | None = None
     """For a preview, the wall time at which it is removed along with its volumes."""
     preview: PreviewSpec | None = None
     """For a preview, the settings of its last deploy."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import enum
 
-import msgspec
-
 from skep.domain.base import Struct
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.problems import Cause
@@ -61,8 +59,8 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """
     policy: UpdatePolicy
     """The effective update policy, with all defaults resolved."""
-    started_at_ns: int = msgspec.field(name="started_ns")
-    finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
+    started_at_ns: int
+    finished_at_ns: int | None = None
     """When the update was completed or paused."""
     message: str = ""
     """The progress and its reason, as Docker reports it."""
@@ -156,9 +154,9 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """Services that are no longer in the spec. They are removed once all other services are
     healthy.
     """
-    started_at_ns: int = msgspec.field(default=0, name="started_ns")
-    finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
-    keep_on_failure: bool = msgspec.field(default=False, name="is_kept")
+    started_at_ns: int = 0
+    finished_at_ns: int | None = None
+    keep_on_failure: bool = False
     """A failure pauses the update instead of rolling it back."""
     failed: str = ""
     """The service that caused the update to fail."""
@@ -166,7 +164,7 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """Why the update failed."""
     message: str = ""
     """The progress of the update."""
-    prune: bool = msgspec.field(default=False, name="is_prune")
+    prune: bool = False
     """Networks that are no longer in the spec are removed as well."""
     partial: PartialRollback | None = None
     """Set if the update has failed and some services stay on their new version."""

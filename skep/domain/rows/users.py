@@ -6,9 +6,7 @@ import enum
 import re
 from fnmatch import fnmatchcase
 
-import msgspec
-
-from skep.domain.base import ClusterId, Struct, wire_name
+from skep.domain.base import ClusterId, Struct
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.domain.rows.objects import Object
 
@@ -72,7 +70,7 @@ class User(Object, frozen=True, kw_only=True):
     """Serial numbers of the accepted certificates. If empty, any certificate with the user's name
     is accepted.
     """
-    expires_at_ns: int = msgspec.field(default=0, name="expires_ns")
+    expires_at_ns: int = 0
     """Wall time at which the latest certificate expires."""
     quota: Quota = Quota()
     """Does not apply to admins."""
@@ -167,7 +165,7 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
 
     user: User
     cluster_id: str
-    starts_at_ns: int = msgspec.field(name="begins_ns")
+    starts_at_ns: int
     certificate: bytes
     roots: bytes
 
@@ -190,7 +188,7 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
 class ListUsersRequest(Struct, frozen=True, kw_only=True):
     """Requests all users."""
 
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
 class ListUsersResponse(Struct, frozen=True, kw_only=True):
@@ -201,40 +199,38 @@ class ListUsersResponse(Struct, frozen=True, kw_only=True):
     usages: tuple[Usage, ...] = ()
 
 
-@wire_name("GetRightsRequest")
 class GetPermissionsRequest(Struct, frozen=True, kw_only=True):
     """Requests the caller's permissions on a service or a stack, which does not have to exist."""
 
     service: str = ""
     stack: str = ""
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
-@wire_name("Rights")
 class Permissions(Struct, frozen=True, kw_only=True):
     """The caller's permissions on a service or a stack."""
 
-    can_read_logs: bool = msgspec.field(default=False, name="can_read_output")
+    can_read_logs: bool = False
     """Whether the caller may read task logs."""
     refusal: str = ""
     """The reason why the caller is denied write access, or "" if changes are allowed."""
     revisions: tuple[int, ...] = ()
     """For a service, the revisions that the caller may roll back to."""
-    exec_revisions: tuple[int, ...] = msgspec.field(default=(), name="program_revisions")
+    exec_revisions: tuple[int, ...] = ()
     """For a service, the task revisions in which the caller may run commands."""
 
 
-class ListAuditRequest(Struct, frozen=True, kw_only=True):
+class ListAuditEntriesRequest(Struct, frozen=True, kw_only=True):
     """Requests audit log entries."""
 
     after: int = 0
     """Return only entries after this version."""
     limit: int = 0
     """Return only this many of the most recent entries, or all if 0."""
-    allow_stale: bool = msgspec.field(default=False, name="is_stale")
+    allow_stale: bool = False
 
 
-class ListAuditResponse(Struct, frozen=True, kw_only=True):
+class ListAuditEntriesResponse(Struct, frozen=True, kw_only=True):
     """Audit log entries, oldest first. Pass `version` as `after` in the next request."""
 
     entries: tuple[AuditEntry, ...] = ()
@@ -251,27 +247,23 @@ class AuditReportResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges that the entries of an `AuditReport` are stored."""
 
 
-@wire_name("CreatePageLinkRequest")
 class CreateLoginLinkRequest(Struct, frozen=True, kw_only=True):
     """Requests a link that logs a browser in to the web UI as the caller."""
 
 
-@wire_name("PageLink")
 class LoginLink(Struct, frozen=True, kw_only=True):
-    """A single-use login token that expires after `life_s` seconds."""
+    """A single-use login token that expires after `lifetime_s` seconds."""
 
     token: str
-    life_s: int
+    lifetime_s: int
 
 
-@wire_name("UsePageLinkRequest")
 class UseLoginLinkRequest(Struct, frozen=True, kw_only=True):
     """Redeems a login link."""
 
     token: str
 
 
-@wire_name("PageLogin")
 class WebLogin(Struct, frozen=True, kw_only=True):
     """The identity that created a login link, with its certificate's serial, key hash and
     expiry.
@@ -280,4 +272,4 @@ class WebLogin(Struct, frozen=True, kw_only=True):
     uri: str
     serial: str = ""
     key: str = ""
-    expires_at_ns: int = msgspec.field(default=0, name="expires_ns")
+    expires_at_ns: int = 0

@@ -51,15 +51,15 @@ class Run(Struct, frozen=True, kw_only=True):
     number: int
     revision: int
     """The revision of the run's tasks."""
-    wanted: int
+    desired: int
     """Number of tasks that must complete."""
     completed: int = 0
     """Number of tasks that completed. Set when the run finishes."""
-    started_ns: int
-    planned_ns: int | None = None
+    started_at_ns: int
+    planned_at_ns: int | None = None
     """The scheduled time. Absent if the run was not started by the schedule."""
     state: RunState = RunState.RUNNING
-    ended_ns: int | None = None
+    finished_at_ns: int | None = None
     exit_code: int | None = None
     """Exit code of the first task that failed permanently. Set when the run finishes."""
     message: str = ""
@@ -99,8 +99,8 @@ class Gap(Struct, frozen=True, kw_only=True):
     """A range of consecutive missed or skipped schedule times."""
 
     reason: GapReason
-    first_ns: int
-    last_ns: int
+    first_at_ns: int
+    last_at_ns: int
     after_run: int = 0
     """The number of the latest run at that time."""
     message: str = ""
@@ -111,7 +111,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
     runs: tuple[Run, ...] = ()
     gaps: tuple[Gap, ...] = ()
-    next_ns: int | None = None
+    next_at_ns: int | None = None
     """The next scheduled time. It is stored so that managers agree even if their clocks or time
     zone data differ.
     """

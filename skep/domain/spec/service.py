@@ -534,7 +534,7 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     services: tuple[ServiceSpec, ...] = ()
     networks: tuple[NetworkSpec, ...] = ()
     """Any other networks that the services use must already exist."""
-    replicas_kept: tuple[str, ...] = ()
+    preserve_replicas: tuple[str, ...] = ()
     """Services that keep their current number of replicas. The number in their spec applies only
     when they are created.
     """

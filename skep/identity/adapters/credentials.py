@@ -39,8 +39,8 @@ class IdentityMetadata(Struct, frozen=True, kw_only=True):
     """The content of identity.json. Times are Unix timestamps in nanoseconds."""
 
     identity: Identity
-    starts_at_ns: int = msgspec.field(name="begins_ns")
-    expires_at_ns: int = msgspec.field(name="expires_ns")
+    starts_at_ns: int
+    expires_at_ns: int
     authority_serial: int = 1
 
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import msgspec
-
 from skep.domain.base import Struct
 
 # The hash of an empty style sheet. xterm.js creates its style sheets empty.
@@ -36,7 +34,7 @@ class RequestInfo(Struct, frozen=True, kw_only=True):
     method: str
     host: str
     origin: str = ""
-    is_websocket: bool = msgspec.field(default=False, name="is_socket")
+    is_websocket: bool = False
 
 
 def rejection_reason(request: RequestInfo, origins: frozenset[str] | None) -> str:

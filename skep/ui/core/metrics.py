@@ -44,7 +44,7 @@ class Usage:
             return None
         free_bytes = max(0, node.description.memory_bytes - values.get("memory", 0))
         return NodeUsageModel(
-            id=f"{node.id}/figures",
+            id=f"{node.id}/usage",
             cpu=round(values.get("cpu", 0), 1),
             memory_free=_round_size(free_bytes),
             disk_used=_round_size(values.get("disk", 0)),
@@ -56,7 +56,7 @@ class Usage:
         if not values:
             return None
         return ServiceUsageModel(
-            id=f"{service_id}/figures",
+            id=f"{service_id}/usage",
             connections=round(values.get("connections", 0), 1),
             errors=round(values.get("refused", 0), 1),
             cpu=round(values.get("cpu", 0), 2),

@@ -74,7 +74,7 @@ FAILED_TASK_DISPLAY_NS = 60 * SECOND_NS
 class Batch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A batch of document updates for a viewer."""
 
-    is_whole: bool = False
+    is_complete: bool = False
     """Whether this is a full snapshot that replaces all previous documents."""
     put: tuple[ViewModel, ...] = ()
     """Documents to add or replace, by ID."""
@@ -200,9 +200,9 @@ class ViewState:
         for row in self._rows.values():
             if isinstance(row, Node):
                 is_ready = row.state is NodeState.READY
-                self._show_or_hide(f"{row.id}/figures", usage.for_node(row) if is_ready else None)
+                self._show_or_hide(f"{row.id}/usage", usage.for_node(row) if is_ready else None)
             elif isinstance(row, Service):
-                self._show_or_hide(f"{row.id}/figures", usage.for_service(row.id, row.name))
+                self._show_or_hide(f"{row.id}/usage", usage.for_service(row.id, row.name))
 
     def set_cluster_info(self, *, name: str | None = None, release: str | None = None) -> None:
         """Set the cluster's name and Skep version."""
@@ -223,7 +223,7 @@ class ViewState:
 
     def snapshot(self) -> Batch:
         """Return all documents as of the last call to `flush`."""
-        return Batch(is_whole=True, put=(*self._documents.values(), *self._events))
+        return Batch(is_complete=True, put=(*self._documents.values(), *self._events))
 
     def flush(self, now_ns: int) -> Batch:
         """Return the changes since the last call. `now_ns` is the current wall-clock time."""
@@ -296,7 +296,7 @@ class ViewState:
         """Rebuild the document for an object."""
         row = self._rows.get(row_id)
         if row is None:
-            self._hide(f"{row_id}/figures")
+            self._hide(f"{row_id}/usage")
             if row_id not in self._failed_until_ns:
                 self._hide(row_id)
         elif isinstance(row, Task):

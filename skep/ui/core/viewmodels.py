@@ -28,7 +28,6 @@ class ViewModel(
     omit_defaults=True,
     tag_field="kind",
     gc=False,
-    tag="Shown",
 ):
     """Base class of all documents. `id` is the object's ID, except for the cluster and events."""
 
@@ -142,8 +141,8 @@ class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
     update: UpdateModel | None = None
 
 
-class NodeUsageModel(ViewModel, frozen=True, kw_only=True, tag="node-figures"):
-    """A node's resource usage. The ID is the node's ID followed by "/figures"."""
+class NodeUsageModel(ViewModel, frozen=True, kw_only=True, tag="node_usage"):
+    """A node's resource usage. The ID is the node's ID followed by "/usage"."""
 
     cpu: float = 0
     """CPU cores in use."""
@@ -153,8 +152,8 @@ class NodeUsageModel(ViewModel, frozen=True, kw_only=True, tag="node-figures"):
     """Bytes in use on the disk that holds task data."""
 
 
-class ServiceUsageModel(ViewModel, frozen=True, kw_only=True, tag="service-figures"):
-    """A service's resource usage. The ID is the service's ID followed by "/figures"."""
+class ServiceUsageModel(ViewModel, frozen=True, kw_only=True, tag="service_usage"):
+    """A service's resource usage. The ID is the service's ID followed by "/usage"."""
 
     connections: float = 0
     """Connections per second to published ports."""
@@ -199,13 +198,13 @@ class FileModel(ViewModel, frozen=True, kw_only=True, tag="file"):
 
 
 class EventModel(ViewModel, frozen=True, kw_only=True, tag="event"):
-    """A timeline event. `about` is the kind of the affected object and `ref` is its ID."""
+    """A timeline event. `object_kind` is the kind of the affected object and `ref` is its ID."""
 
     time: float
-    about: str
+    object_kind: str
     ref: str
-    what: str
-    is_failure: bool = msgspec.field(default=False, name="is_bad")
+    message: str
+    is_failure: bool = False
     service: str = ""
     node: str = ""
 
@@ -265,7 +264,7 @@ def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
         name=node.name,
         state=node.status,
         availability=node.availability.value,
-        jobs_end=to_seconds(node.jobs_end_ns or 0),
+        jobs_end=to_seconds(node.jobs_end_at_ns or 0),
         is_manager=node.role is NodeRole.MANAGER,
         runs_tasks=node.runs_tasks,
         message=node.message,
@@ -385,9 +384,9 @@ def build_event(change: Change, number: int) -> EventModel:
         id=f"event-{change.version}-{number}",
         name=change.name,
         time=change.time,
-        about=change.kind,
+        object_kind=change.kind,
         ref=change.id,
-        what=change.message,
+        message=change.message,
         is_failure=change.is_failure,
         service=change.service or "",
         node=change.node or "",

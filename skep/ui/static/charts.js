@@ -66,21 +66,21 @@ export function charts(sources) {
     grid.classList.remove("awaited");
     const [primary] = responses;
     // Default to the shortest range for a new object, which has too little data to fill an hour.
-    const pointCount = Math.max(0, ...Object.values(primary.curves).map(({ cpu = [] }) => cpu.filter((point) => point !== null).length));
+    const pointCount = Math.max(0, ...Object.values(primary.series).map(({ cpu = [] }) => cpu.filter((point) => point !== null).length));
     if (!isChosen && pointCount < MIN_POINTS) {
       buttons[0].click();
       return;
     }
     isChosen = true;
     const visibleKeys = new Set();
-    for (const { first, step: seriesStep, curves: series } of responses) {
+    for (const { first, step: seriesStep, series } of responses) {
       for (const [name, measures] of Object.entries(series)) {
         for (const [measure, points] of Object.entries(measures)) {
           if (!points.some((point) => point) && !(ALWAYS_SHOWN.includes(measure) && points.some((point) => point !== null))) continue;
           const key = `${name} ${measure}`;
           visibleKeys.add(key);
           if (!chartsByKey.has(key)) chartsByKey.set(key, createChart(measure, name === primary.of ? "" : name.replace(`${primary.of}:`, "")));
-          chartsByKey.get(key).show(points, first, seriesStep, primary.marks);
+          chartsByKey.get(key).show(points, first, seriesStep, primary.annotations);
         }
       }
     }
@@ -88,7 +88,7 @@ export function charts(sources) {
     fill(grid, [...chartsByKey.values()].map((chart) => chart.element));
     for (const chart of chartsByKey.values()) chart.paint();
     setText(problem, visibleKeys.size ? "" : "No data in this time range. Metrics appear about 10 seconds after a task starts.");
-    fill(marks, primary.marks.slice(-MAX_ANNOTATIONS).map(annotationItem));
+    fill(marks, primary.annotations.slice(-MAX_ANNOTATIONS).map(annotationItem));
     loader.refresh(PERIOD_MS);
   }
 
@@ -105,12 +105,12 @@ export function charts(sources) {
 }
 
 function annotationItem(mark) {
-  const isBad = ["crash", "lost", "rollback"].includes(mark.what);
+  const isBad = ["crash", "lost", "rollback"].includes(mark.kind);
   return el(
     "li",
     { class: isBad ? "bad" : null },
     el("time", {}, clock(mark.at_s)),
-    el("span", { class: "what" }, `${mark.what}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}`),
+    el("span", { class: "what" }, `${mark.kind}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}`),
   );
 }
 
@@ -130,7 +130,7 @@ function createChart(measure, label) {
       const top = Math.max(...points.map((point) => point ?? 0));
       setText(value, now !== null ? format(now) : measure === "requests" ? "no data" : "–");
       setText(maximum, `max ${format(top)}`);
-      drawn = [points, marks.map((mark) => [(mark.at_s - first) / step, mark.what])];
+      drawn = [points, marks.map((mark) => [(mark.at_s - first) / step, mark.kind])];
     },
     paint: () => drawChart(canvas, ...drawn),
   };

@@ -39,7 +39,7 @@ export function deploy(main, live, ref) {
     ),
   );
 
-  const params = () => ({ file: file.value, name: name.value.trim(), is_prune: prune.checked, files: uploads.contents() });
+  const params = () => ({ file: file.value, name: name.value.trim(), prune: prune.checked, files: uploads.contents() });
 
   async function check() {
     const requestId = (lastRequested += 1);

@@ -115,7 +115,7 @@ function serviceTable(live, focus) {
     for (const { kind, id, now, before } of changes ?? []) {
       if (kind === "service") ids.add(id);
       if (kind === "task") ids.add((now ?? before).service);
-      if (kind === "service-figures") ids.add(id.split("/")[0]);
+      if (kind === "service_usage") ids.add(id.split("/")[0]);
     }
     const isDense = live.all("service").size > COMPACT_THRESHOLD;
     let isMoved = changes === null || isDense !== table.classList.contains("dense");
@@ -193,7 +193,7 @@ function stackGroup(stack, toggle, arrange) {
 function loadSparklines(rows) {
   const loader = createLoader(
     () => query("history", { of: "services", step: 120, measures: "cpu" }),
-    ({ curves: series }) => {
+    ({ series }) => {
       for (const row of rows.values()) row.draw(series[row.name]?.cpu);
       loader.refresh(SPARKLINE_REFRESH_MS);
     },
@@ -242,7 +242,7 @@ function serviceRow(live, id, focus) {
       setText(status, service.words);
       showProgress(progress, service.update);
       showPorts(live, ports, service);
-      const usage = live.all("service-figures").get(`${id}/figures`);
+      const usage = live.all("service_usage").get(`${id}/usage`);
       setText(usageText, usage?.memory ? `${(usage.cpu ?? 0).toFixed(1)} CPU, ${size(usage.memory)}` : "");
       setText(traffic, usage && service.ports?.length ? formatTraffic(usage) : "");
       traffic.classList.toggle("bad", Boolean(usage?.errors));

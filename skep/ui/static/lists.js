@@ -150,9 +150,9 @@ export const network = detailPage("network", "Networks", async (live, ref) => {
   const details = await query("network", { ref });
   return [
     el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
-    el("h2", {}, details.is_well ? "All nodes are in sync" : "Some nodes are out of sync"),
+    el("h2", {}, details.is_healthy ? "All nodes are in sync" : "Some nodes are out of sync"),
     (details.details ?? []).map((detail) => el("p", { class: "problem" }, detail)),
-    dataTable(["Node", "Data plane", "State", "Details"], details.nodes.map((node) => [linkTo("node", node.node), node.plane, node.status, node.facts.join(", ")])),
+    dataTable(["Node", "Data plane", "State", "Details"], details.nodes.map((node) => [linkTo("node", node.node), node.plane, node.status, node.details.join(", ")])),
   ];
 });
 

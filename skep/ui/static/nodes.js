@@ -118,7 +118,7 @@ export function nodeGrid(live, isWall = false) {
     }
     for (const { kind, id, now, before } of changes ?? []) {
       if (kind === "node") ids.add(id);
-      if (kind === "node-figures") ids.add(id.split("/")[0]);
+      if (kind === "node_usage") ids.add(id.split("/")[0]);
       if (kind === "task") for (const task of [now, before]) if (task) ids.add(task.node ?? "");
       if (kind === "service" && now?.colour !== before?.colour) for (const nodeId of boxes.keys()) scheduleDraw(nodeId);
     }
@@ -186,7 +186,7 @@ function nodeBox(live, id, options) {
       element.dataset.look = state.look;
       element.classList.toggle("manager", doc?.runs_tasks === false);
       canvas.setAttribute("aria-label", summarizeTasks(tasks));
-      const usage = live.all("node-figures").get(`${id}/figures`);
+      const usage = live.all("node_usage").get(`${id}/usage`);
       fill(metrics, usage ? [metric("CPU", (usage.cpu ?? 0).toFixed(1)), metric("free memory", size(usage.memory_free ?? 0)), metric("used disk", size(usage.disk_used ?? 0))] : []);
       link.title = `${doc?.name ?? ""} ${state.text}`.trim();
     },

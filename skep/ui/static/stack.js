@@ -63,7 +63,7 @@ export function stack(main, live, ref) {
     fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision)));
     setText(fileTitle, `Stack file (revision ${details.revision})`);
     setText(file, details.file);
-    if (!logs && details.can_read_output) {
+    if (!logs && details.can_read_logs) {
       logs = logView(live, { stack: ref });
       fill(logContainer, logs.element);
     }

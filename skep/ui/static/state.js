@@ -19,7 +19,7 @@ export class State {
   }
 
   /** Applies a batch from the server and returns the changes as {kind, id, now, before}. */
-  apply({ is_whole: isWhole, put = [], gone = [] }) {
+  apply({ is_complete: isWhole, put = [], gone = [] }) {
     const changes = [];
     const dropped = new Set(gone);
     if (isWhole) {

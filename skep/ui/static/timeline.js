@@ -104,16 +104,16 @@ export function timeline(live) {
 }
 
 function entry(event) {
-  const kind = ["node", "service"].includes(event.about) ? event.about : "";
+  const kind = ["node", "service"].includes(event.object_kind) ? event.object_kind : "";
   const target = kind ? event.name : event.service;
-  const subject = event.about === "task" ? event.name : `${event.about} ${event.name}`;
+  const subject = event.object_kind === "task" ? event.name : `${event.object_kind} ${event.name}`;
   return el(
     "li",
-    { class: event.is_bad ? "bad" : null },
+    { class: event.is_failure ? "bad" : null },
     el("time", {}, clock(event.time)),
     target ? el("a", { href: `/${kind || "service"}/${encodeURIComponent(target)}` }, subject) : el("span", {}, subject),
-    event.node && event.about === "task" ? el("span", { class: "where" }, `on ${event.node}`) : null,
-    el("span", { class: "what" }, event.what),
+    event.node && event.object_kind === "task" ? el("span", { class: "where" }, `on ${event.node}`) : null,
+    el("span", { class: "what" }, event.message),
   );
 }
 
@@ -123,7 +123,7 @@ function drawTicks(canvas, events) {
   if (!width) return;
   const now = Date.now() / 1000;
   const [plain, bad] = [style.color, style.getPropertyValue("--bad")];
-  for (const { time, is_bad: isBad } of events) {
+  for (const { time, is_failure: isBad } of events) {
     const x = Math.round(((time - now + HOUR_S) / HOUR_S) * (width - 2));
     if (x < 0) continue;
     ctx.fillStyle = isBad ? bad : plain;

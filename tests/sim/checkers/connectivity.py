@@ -225,7 +225,7 @@ def _unreachable(view: View, node: Node, kernel: Kernel, running: set[TaskId]) -
         change = NetworkChange(
             network_id=zone.network_id, name=zone.name, changed=tuple(zone.records.values())
         )
-        names.change_networks(1, (change,), (), is_whole=False)
+        names.change_networks(1, (change,), (), is_complete=False)
     vnis = {network.id: network.vni for network in view.all(Network)}
     rows = {network.name: network.id for network in view.all(Network)}
     for task_id in sorted(running):

@@ -133,9 +133,9 @@ class DataChecker:
         """Track volume removals and renewals, which are the only ways to discard data."""
         method = request.method.rpartition("/")[2]
         if method == "RemoveVolume":
-            self._give_up(msgspec.msgpack.decode(request.answer, type=RemoveResponse).name)
+            self._give_up(msgspec.msgpack.decode(request.response, type=RemoveResponse).name)
         elif method == "RenewVolume":
-            self._give_up(msgspec.msgpack.decode(request.answer, type=VolumeView).volume.name)
+            self._give_up(msgspec.msgpack.decode(request.response, type=VolumeView).volume.name)
 
     def _give_up(self, name: str) -> None:
         self._written = {key: at for key, at in self._written.items() if at[0].name != name}

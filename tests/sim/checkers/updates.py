@@ -85,10 +85,10 @@ class UpdateChecker:
         self._has_user_request |= any(isinstance(change.row, Stack) for change in changes)
         for request in requests:
             if _method_name(request) == "RemoveTask":
-                response = msgspec.msgpack.decode(request.answer, type=RemoveResponse)
+                response = msgspec.msgpack.decode(request.response, type=RemoveResponse)
                 self._given_up.add(response.id)
             elif _method_name(request) == "RestartTask":
-                task = msgspec.msgpack.decode(request.answer, type=Task)
+                task = msgspec.msgpack.decode(request.response, type=Task)
                 is_new = task.id not in self._tasks.get(task.service_id, {})
                 (self._successors if is_new else self._given_up).add(task.id)
         touched: dict[ServiceId, None] = {}

@@ -317,8 +317,8 @@ class EngineHost:
 
     def _schedule_crash(self, task_id: TaskId) -> None:
         if self.behavior.crash_rate:
-            life_s = self.rng.expovariate(self.behavior.crash_rate)
-            self.world.after(life_s, lambda: self._crash(task_id))
+            lifetime_s = self.rng.expovariate(self.behavior.crash_rate)
+            self.world.after(lifetime_s, lambda: self._crash(task_id))
 
     def _crash(self, task_id: TaskId) -> None:
         if self.behavior.crash_rate and task_id in self.running():

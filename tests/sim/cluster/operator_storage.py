@@ -172,7 +172,7 @@ class Storage:
                 request_id=request_id,
                 spec=SecretSpec(name=name, data=SECRET_MARKER + content),
                 stack=stack,
-                is_versioned=bool(stack),
+                versioned=bool(stack),
             )
             created = await self._call_until_definite(caller, "CreateSecret", secret, SecretView)
             return FileReference(name=created.name, id=created.id)
@@ -180,7 +180,7 @@ class Storage:
             request_id=request_id,
             spec=ConfigSpec(name=name, data=content),
             stack=stack,
-            is_versioned=bool(stack),
+            versioned=bool(stack),
         )
         created = (
             await self._call_until_definite(caller, "CreateConfig", config, ConfigView)

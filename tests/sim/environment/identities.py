@@ -70,14 +70,14 @@ class SimIdentity:
         """Return the caller for a call made now. A node with an expired certificate can only renew
         it.
         """
-        identity, expires_ns = self.identity, self.metadata.expires_at_ns
-        if expires_ns <= wall_ns and method == RENEW:
+        identity, expires_at_ns = self.identity, self.metadata.expires_at_ns
+        if expires_at_ns <= wall_ns and method == RENEW:
             identity = replace(identity, role=_RENEWING[identity.role])
-            expires_ns = FAR_NS
+            expires_at_ns = FAR_NS
         return Caller(
             identity=identity,
             serial=str(self.renewals),
-            expires_at_ns=expires_ns,
+            expires_at_ns=expires_at_ns,
             key=self.key,
             address=self.machine,
         )

@@ -103,7 +103,7 @@ class HostileDeployer:
         trace.note("hostile", f"{route} {result} {request!r:.300}")
         trace.faults[f"deployer {result}"] += 1
         if result == "OK" and route == DEPLOY and isinstance(request, DeployStackRequest):
-            trace.faults["deployer rollback" if request.is_rollback else "deployer deploy"] += 1
+            trace.faults["deployer rollback" if request.rollback else "deployer deploy"] += 1
 
     def _draw_request(self, kind: type[Struct]) -> Struct:
         if kind is DeployStackRequest:
@@ -136,7 +136,7 @@ class HostileDeployer:
             spec=spec,
             prune=rng.random() < 0.7,
             keep_on_failure=rng.random() < 0.05,
-            is_rollback=is_rollback,
+            rollback=is_rollback,
         )
         production, _, number = name.partition("-pr-")
         if not number:

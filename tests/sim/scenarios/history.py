@@ -13,7 +13,7 @@ from pathlib import Path
 
 from skep.client import connect
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryOf, Sample, Subject
+from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryScope, Sample, Subject
 from skep.domain.rows.nodes import NodeDescription
 from skep.manager.cluster.timeseries.adapters.database import Database
 from skep.manager.cluster.timeseries.core.minutes import Minute
@@ -99,14 +99,14 @@ async def _play(cluster: SimCluster) -> None:
         client = connect([address], env=env)
         since_s = env.wall() // SECOND_NS - LAG_S - started_s
         response = await client.history.get(
-            HistoryOf.NODES, since_s=since_s, step_s=STEP_S, allow_stale=True
+            HistoryScope.NODES, since_s=since_s, step_s=STEP_S, allow_stale=True
         )
         await client.close()
         series_by_node = {
             series.name: series.points for series in response.series if series.measure == "cpu"
         }
         for worker in cluster.workers:
-            first = math.ceil((started_s - response.first_s) / STEP_S)
+            first = math.ceil((started_s - response.first_at_s) / STEP_S)
             points = series_by_node.get(worker.name, ())[first : first + span_s // STEP_S]
             if span_s // STEP_S - points.count(1.0) > LOST_POINTS:
                 raise Violation(f"{address} is missing the history of {worker.name}: {points}")

@@ -69,9 +69,9 @@ async def clocks_set_back(world: World) -> None:
         begin_ns = EPOCH_NS + int(world.now() * SECOND_NS)
         spec = _job(tuple(Overlap).index(Overlap.FORBID))
         await client.services.create(spec)
-        first_ns = (begin_ns // MINUTE_NS + 1) * MINUTE_NS
+        first_at_ns = (begin_ns // MINUTE_NS + 1) * MINUTE_NS
         for number, minutes in enumerate((0.01, 3.01, 4.01, 2.99, 4.01)):
-            at_s = (first_ns - EPOCH_NS) / SECOND_NS + minutes * 60.0
+            at_s = (first_at_ns - EPOCH_NS) / SECOND_NS + minutes * 60.0
             for process in cluster.processes[:MANAGERS]:
                 process.wall_offset_s = at_s - world.now()
             # Changing the job makes the managers reconcile it.
@@ -247,20 +247,20 @@ async def _check(world: World, client: Cluster, begin_ns: int) -> int:
 
 def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int, int]) -> None:
     begin_ns, end_ns = span
-    planned = [run.planned_ns for run in job.runs if run.planned_ns is not None]
+    planned = [run.planned_at_ns for run in job.runs if run.planned_at_ns is not None]
     # A run with a new spec inherits the scheduled time of the run that it replaces.
-    last = [run.planned_ns for run in job.runs if run.state is not RunState.REPLACED]
+    last = [run.planned_at_ns for run in job.runs if run.state is not RunState.REPLACED]
     if len(set(last)) < len(last):
         world.problem(f"violation: {service.name} had two runs for one scheduled time")
     skipped = {
         time_ns
         for gap in job.gaps
         if gap.reason is GapReason.SKIPPED
-        for time_ns in range(gap.first_ns, gap.last_ns + 1, MINUTE_NS)
+        for time_ns in range(gap.first_at_ns, gap.last_at_ns + 1, MINUTE_NS)
     }
     # The first minute may have passed before the job was created, and the last is incomplete.
-    first_ns = (begin_ns // MINUTE_NS + 2) * MINUTE_NS
-    due = set(range(first_ns, end_ns - MINUTE_NS, MINUTE_NS))
+    first_at_ns = (begin_ns // MINUTE_NS + 2) * MINUTE_NS
+    due = set(range(first_at_ns, end_ns - MINUTE_NS, MINUTE_NS))
     if missing := due - set(planned) - skipped:
         late_s = [(time_ns - EPOCH_NS) / SECOND_NS for time_ns in sorted(missing)]
         world.problem(f"violation: {service.name} has missed its runs at {late_s}")
@@ -268,5 +268,5 @@ def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int
 
 def _check_overlap(world: World, service: Service, runs: tuple[Run, ...]) -> None:
     for before, after in itertools.pairwise(runs):
-        if before.ended_ns is None or before.ended_ns > after.started_ns:
+        if before.finished_at_ns is None or before.finished_at_ns > after.started_at_ns:
             world.problem(f"violation: {service.name} runs {before} alongside {after}")

@@ -156,7 +156,7 @@ def _are_done(cluster: SimCluster) -> bool:
         service.job is not None
         and not service.job.active
         and service.latest_run is not None
-        and service.latest_run.completed == service.latest_run.wanted
+        and service.latest_run.completed == service.latest_run.desired
         for service in services
     )
 

@@ -341,9 +341,9 @@ class Agent:
                 version = update.version
                 applied = endpoints.NetproxyApplied(version=version)
                 await _send(stream, endpoints.NetproxyMessage(applied=applied))
-            if update.question is not None:
+            if update.query is not None:
                 diagnosis = endpoints.Diagnosis(
-                    question_id=update.question.id,
+                    query_id=update.query.id,
                     node_id=self.node_id,
                     plane=self.description.plane,
                     held_version=version,

@@ -121,7 +121,7 @@ class Mesh:
         """Return the lines about the mesh from `skep network doctor`, by node name."""
         output = json.loads(self.manager.run("network", "doctor", "--format", "json").stdout)
         return {
-            node["node"]: [line[len("mesh: ") :] for line in node["facts"] if line[:5] == "mesh:"]
+            node["node"]: [line[len("mesh: ") :] for line in node["details"] if line[:5] == "mesh:"]
             for node in output["nodes"]
         }
 

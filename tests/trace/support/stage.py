@@ -236,7 +236,7 @@ class Stage:
 
         def write(tx: Transaction) -> Stack:
             stack = stacks.deploy_stack(tx, request, new_id).stack
-            return stack if request.is_rollback else stack_updates.hold_back(tx, stack)
+            return stack if request.rollback else stack_updates.hold_back(tx, stack)
 
         return self.store.commit(write)
 
@@ -522,7 +522,7 @@ class Stage:
             if run.number not in {old_run.number for old_run in previous.runs}:
                 self._record(f"{name} run {run.number} begins")
             if not run.is_active and run not in previous.runs:
-                counts = f"{run.completed} of {run.wanted}"
+                counts = f"{run.completed} of {run.desired}"
                 reason = f" ({run.message})" if run.message else ""
                 self._record(f"{name} run {run.number} {run.state.value}, {counts}{reason}")
         for gap in job.gaps:

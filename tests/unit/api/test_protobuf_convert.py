@@ -74,7 +74,7 @@ def test_absent_fields_get_domain_defaults(kind: type[Struct]) -> None:
     message = protobuf_convert.to_wire(minimal_instance(kind))
     for field in msgspec.structs.fields(kind):
         if not field.required:
-            message.ClearField(field.encode_name)
+            message.ClearField(field.name)
     assert protobuf_convert.from_wire(kind, message) == _normalize(minimal_instance(kind))
 
 

@@ -13,7 +13,6 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 from skep.api import descriptors, protofiles
 from skep.api.methods import METHODS, SERVICES
-from skep.domain.base import get_wire_name
 
 BEFORE = """
 message Row {
@@ -130,7 +129,7 @@ def test_renamed_type_keeps_field_numbers() -> None:
 
 
 def test_removed_field_numbers_refer_to_existing_types() -> None:
-    assert set(descriptors.REMOVED) <= {get_wire_name(kind) for kind in descriptors.api_types()}
+    assert set(descriptors.REMOVED) <= {kind.__name__ for kind in descriptors.api_types()}
 
 
 def test_generator_does_not_write_breaking_changes(

@@ -1,85 +1,74 @@
-"""Tests that a class or field that is renamed in Python keeps its wire name."""
+"""Every stored or transmitted name is the same as its Python name."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+import re
+from collections import Counter
+from typing import Any
 
 import msgspec
 import pytest
 
-from skep.api import budgets, codec, descriptors, protobuf_convert, protofiles
-from skep.domain.base import Struct, get_wire_name, wire_name
-from skep.errors import Rejected
-from skep.listing.objects import to_json_value
+from skep.api import descriptors
+from skep.domain.base import Struct
+from skep.domain.spec.order import Condition
+from skep.manager.database.store.core.tables import TABLES
+from tests.unit.test_external_names import list_modules, list_subclasses
+
+# These modules decode documents that Docker or a registry defines, or command-line flags.
+FOREIGN_FORMATS = (
+    "skep.worker.engine.docker.",
+    "skep.rpc.registry",
+    "skep.netproxy.adapters.options",
+)
 
 
-@wire_name("OldColor")
-class Color(enum.Enum):
-    RED = "red"
+@pytest.fixture(scope="module")
+def structs() -> set[Any]:
+    list_modules()
+    return {
+        kind
+        for kind in list_subclasses(msgspec.Struct)
+        if issubclass(kind, Struct) or not kind.__module__.startswith(FOREIGN_FORMATS)
+    }
 
 
-@wire_name("OldMessage")
-class Message(Struct, frozen=True, kw_only=True):
-    text: str = msgspec.field(name="old_text")
-    count: int = msgspec.field(default=0, name="old_count")
-    color: Color = msgspec.field(default=Color.RED, name="old_color")
+def to_snake_case(name: str) -> str:
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", name).lower()
 
 
-MESSAGE = Message(text="abc", count=2)
+def test_fields_are_encoded_by_name(structs: set[Any]) -> None:
+    assert [kind for kind in structs if kind.__struct_fields__ != kind.__struct_fields__] == []
 
 
-@pytest.fixture
-def patched_api_types(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Replace the API's types with the types in this module."""
-    monkeypatch.setattr(descriptors, "api_types", lambda: (Message, Color))
-    monkeypatch.setattr(descriptors, "SERVICES", {})
-    monkeypatch.setattr(descriptors, "pool", descriptors.pool.__wrapped__)
-    yield
-    descriptors.message_type.cache_clear()
-    protobuf_convert._field_converters.cache_clear()
+def test_tags_are_class_names(structs: set[Any]) -> None:
+    tags = {kind.__name__: kind.__struct_config__.tag for kind in structs}
+    # The classes of the web UI's documents have the suffix "Model".
+    assert {
+        name: tag
+        for name, tag in tags.items()
+        if tag not in (None, name, to_snake_case(name.removesuffix("Model")))
+    } == {}
 
 
-def test_wire_name_is_not_inherited() -> None:
-    class Child(Message, frozen=True):
-        pass
-
-    assert (get_wire_name(Message), get_wire_name(Child)) == ("OldMessage", "Child")
+def test_tables_are_named_after_their_rows() -> None:
+    assert list(TABLES) == [to_snake_case(row.__name__) for row in TABLES.values()]
 
 
-@pytest.mark.usefixtures("patched_api_types")
-def test_protobuf_uses_wire_names() -> None:
-    message = protobuf_convert.to_wire(MESSAGE)
-    assert message.DESCRIPTOR.full_name == "skep.v1.OldMessage"
-    assert [field.name for field, _ in message.ListFields()] == [
-        "old_text",
-        "old_count",
-        "old_color",
-    ]
-    assert protobuf_convert.decode(Message, message.SerializeToString()) == MESSAGE
+def test_enum_values_are_member_names() -> None:
+    # The values of a dependency's condition are defined by the Compose specification.
+    enums = [kind for kind in descriptors.api_types() if issubclass(kind, enum.Enum)]
+    assert [
+        member
+        for kind in enums
+        for member in kind
+        if kind is not Condition
+        and isinstance(member.value, str)
+        and re.sub("[- ]", "_", member.value).upper() != member.name
+    ] == []
 
 
-def test_proto_files_use_wire_names() -> None:
-    definition = protofiles._render_type(Message)
-    assert "message OldMessage {\n  string old_text = 1;" in definition
-    assert "OldColor old_color = 3;" in definition
-    assert "OLD_COLOR_RED = 1;" in protofiles._render_type(Color)
-
-
-def test_msgpack_and_json_use_wire_names() -> None:
-    assert msgspec.msgpack.decode(codec.encode(MESSAGE)) == {"old_text": "abc", "old_count": 2}
-    assert to_json_value(MESSAGE) == {"old_text": "abc", "old_count": 2, "old_color": "red"}
-
-
-def test_errors_use_wire_names() -> None:
-    with pytest.raises(Rejected) as decoding:
-        codec.decode(Message, msgspec.msgpack.encode({"old_text": "", "old_count": "x"}))
-    with pytest.raises(Rejected) as encoding:
-        codec.encode(Message(text="", count=1 << 64))
-    assert decoding.value.field == encoding.value.field == "old_count"
-
-
-def test_budgets_use_wire_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = {"OldMessage": {"old_text": budgets.Budget(length=1)}}
-    monkeypatch.setattr(budgets, "FIELD_BUDGETS", limits)
-    assert budgets._compile_struct(Message)(MESSAGE, budgets._Usage()).text == "a"
+def test_api_types_have_distinct_names() -> None:
+    counts = Counter(kind.__name__ for kind in descriptors.api_types())
+    assert [name for name, count in counts.items() if count > 1] == []

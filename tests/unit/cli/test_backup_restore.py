@@ -112,7 +112,7 @@ def test_restore_confirms_and_restarts_only_users_and_dependents(
     counts = [len(shell.cluster.tasks(f"shop_{name}")) for name in ("db", "web", "tail")]
     assert counts == [2, 2, 1]
     assert "completed" in succeed(shell, "backup restores")
-    shell.cluster.put(shell.cluster.all(Backup)[-1], is_damaged=True)
+    shell.cluster.put(shell.cluster.all(Backup)[-1], is_corrupt=True)
     assert "corrupt" in fail(shell, "backup restore shop_data -y")
 
 

@@ -174,7 +174,7 @@ def test_change_description(row: Node | Service | Task | Stack, expected: str | 
 
 
 @pytest.mark.parametrize(
-    ("row", "is_bad"),
+    ("row", "is_failure"),
     [
         (FAILED, True),
         (status(is_healthy=False), True),
@@ -193,11 +193,11 @@ def test_change_description(row: Node | Service | Task | Stack, expected: str | 
         (replace(W1, labels=(("state", "x -> failed"),)), False),
     ],
 )
-def test_failures_are_marked_as_bad(row: Node | Service | Task, is_bad: bool) -> None:
+def test_failures_are_marked_as_bad(row: Node | Service | Task, is_failure: bool) -> None:
     snapshot = make_snapshot()
     change = snapshot.apply(event(9, row))
     assert change is not None
-    assert change.is_failure is is_bad
+    assert change.is_failure is is_failure
     # Only the failure itself is marked, not later changes to the same object.
     last = snapshot.apply(event(10, row, REMOVE))
     assert last is not None
@@ -379,7 +379,7 @@ def test_events_stops_at_until_version(shell: Shell) -> None:
     assert shell.skep("events --until 12 --format json --filter service=web") == 0
     (row,) = map(json.loads, shell.out.splitlines())
     assert (row["version"], row["kind"], row["name"]) == (11, "task", "shop_web.2")
-    assert row["what"] == "running -> failed: task: non-zero exit (1)"
+    assert row["message"] == "running -> failed: task: non-zero exit (1)"
     assert shell.skep("events --until 12 --filter service=nope") == 0
     assert shell.out == ""
 

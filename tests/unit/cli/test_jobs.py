@@ -66,7 +66,9 @@ def test_drain_reports_running_jobs_and_how_to_stop_them(shell: Shell) -> None:
     shell.skep("service create -d --name sums --mode replicated-job -- sum")
     stop_command = "skep node update w1 --availability drain --job-deadline 0"
     assert shell.skep("node update w1 --availability drain --job-deadline 2h") == 0
-    until = f"2027-01-14 10:00:{(shell.cluster.node('w1').jobs_end_ns or 0) // SECOND_NS % 60:02}"
+    until = (
+        f"2027-01-14 10:00:{(shell.cluster.node('w1').jobs_end_at_ns or 0) // SECOND_NS % 60:02}"
+    )
     notice = f"w1 waiting for jobs until {until}: sums.0"
     assert shell.err == f"{notice}; to stop them now: {stop_command}\n"
     assert shell.skep("node ls") == 0
@@ -75,7 +77,7 @@ def test_drain_reports_running_jobs_and_how_to_stop_them(shell: Shell) -> None:
     assert f"node w1 is drained; the task may run until {until}" in shell.out
     assert stop_command in shell.out
     assert shell.skep(stop_command.removeprefix("skep ")) == 0
-    assert (shell.cluster.node("w1").jobs_end_ns or 0) <= shell.cluster.wall_ns()
+    assert (shell.cluster.node("w1").jobs_end_at_ns or 0) <= shell.cluster.wall_ns()
     assert shell.skep("node update w1 --availability active --job-deadline 0") == 2
     assert shell.err.endswith("--job-deadline requires --availability drain\n")
 
@@ -169,22 +171,22 @@ HISTORY = JobStatus(
         Run(
             number=1,
             revision=1,
-            wanted=2,
+            desired=2,
             completed=1,
-            started_ns=60 * SECOND_NS,
-            planned_ns=60 * SECOND_NS,
-            ended_ns=180 * SECOND_NS,
+            started_at_ns=60 * SECOND_NS,
+            planned_at_ns=60 * SECOND_NS,
+            finished_at_ns=180 * SECOND_NS,
             state=RunState.FAILED,
             exit_code=9,
             message="slot 1 failed: exit code 9",
         ),
-        Run(number=2, revision=1, wanted=2, started_ns=400 * SECOND_NS),
+        Run(number=2, revision=1, desired=2, started_at_ns=400 * SECOND_NS),
     ),
     gaps=(
         Gap(
             reason=GapReason.SKIPPED,
-            first_ns=120 * SECOND_NS,
-            last_ns=180 * SECOND_NS,
+            first_at_ns=120 * SECOND_NS,
+            last_at_ns=180 * SECOND_NS,
             after_run=1,
             message="run 1 had not finished",
         ),

@@ -84,16 +84,16 @@ def test_tls_status_is_unknown_to_non_admins(shop: Shell, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(
-    ("created_ns", "expected"),
+    ("created_at_ns", "expected"),
     [
         (1_767_225_600_250_000_000, "2026-01-01 00:00:00.25 +0000 UTC"),
         (1_767_225_600_000_000_000, "2026-01-01 00:00:00 +0000 UTC"),
     ],
 )
-def test_network_created_at_format(shop: Shell, created_ns: int, expected: str) -> None:
+def test_network_created_at_format(shop: Shell, created_at_ns: int, expected: str) -> None:
     def backdate(response: ListNetworksResponse) -> ListNetworksResponse:
         views = (
-            replace(view, network=replace(view.network, created_at_ns=created_ns))
+            replace(view, network=replace(view.network, created_at_ns=created_at_ns))
             for view in response.networks
         )
         return replace(response, networks=tuple(views))

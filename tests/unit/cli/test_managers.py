@@ -11,12 +11,12 @@ from skep.cli.views.manager_status import summary
 from skep.discovery.local import core
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.managers import (
+    ChangeManagersResponse,
     ListManagersRequest,
     ListManagersResponse,
     ManagerElection,
     ManagerMetrics,
     ManagerRole,
-    ManagersChanged,
     ManagerView,
 )
 from skep.errors import Rejected
@@ -174,7 +174,7 @@ def test_removed_manager_is_excluded_even_if_it_still_lists_itself(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     """The removed manager serves the next call before it exits."""
-    shell.cluster.transport.respond("RemoveManager", ManagersChanged())
+    shell.cluster.transport.respond("RemoveManager", ChangeManagersResponse())
     shell.cluster.transport.respond("SetNodeRole", shell.cluster.node("m3"))
     monkeypatch.delenv("SKEP_ADDRESS")
     addresses = ",".join(f"127.32.0.{number}:4000" for number in (1, 2, 3))

@@ -348,7 +348,7 @@ def test_network_events(shell: Shell) -> None:
     shell.skep("network create front")
     row = shell.cluster.network("front")
     new = replace(row, vni=None, subnet="", version=20)
-    grown = replace(row, more_subnets=("10.0.16.0/20",))
+    grown = replace(row, extra_subnets=("10.0.16.0/20",))
     snapshot = ClusterSnapshot()
     events = [
         (c.WatchAction.CREATE, new),
@@ -420,7 +420,7 @@ def diagnose_requests(shell: Shell) -> list[tuple[str, str]]:
 
 def make_diagnosis(node: str, applied: int = 41, **fields: object) -> Diagnosis:
     return Diagnosis(
-        question_id="q",
+        query_id="q",
         node_id=NodeId(f"{node}-id"),
         plane="kernel",
         held_version=41,
@@ -440,7 +440,7 @@ def test_doctor_reports_nodes_in_sync(shell: Shell) -> None:
     ]
     assert diagnose_requests(shell) == [("", "")]
     report = json.loads(output_of(shell, "network doctor --format json"))
-    assert (report["is_well"], report["nodes"][0]["facts"]) == (True, ["3 networks", "bpf"])
+    assert (report["is_healthy"], report["nodes"][0]["details"]) == (True, ["3 networks", "bpf"])
 
 
 def test_doctor_replaces_control_characters_from_nodes(shell: Shell) -> None:
@@ -476,7 +476,7 @@ def test_doctor_reports_problems_and_mismatches(shell: Shell) -> None:
     ]
     assert shell.err == "skep: error: 2 of 3 nodes out of sync with the managers\n"
     assert shell.skep("network doctor --format json") == 1
-    assert json.loads(shell.out)["is_well"] is False
+    assert json.loads(shell.out)["is_healthy"] is False
 
 
 def test_doctor_reports_a_mismatch_between_nodes(shell: Shell) -> None:
@@ -537,7 +537,8 @@ def inject_resolution(
     inject_diagnosis(
         shell,
         c.DiagnoseNetworkResponse(
-            version=41, diagnoses=(make_diagnosis(node_of(shell, from_task), answer=resolution),)
+            version=41,
+            diagnoses=(make_diagnosis(node_of(shell, from_task), resolution=resolution),),
         ),
     )
 

@@ -45,7 +45,7 @@ def test_5xx_responses_are_attributed_to_a_release(
         Series(name="shop.test", measure="requests", points=(10.0,) * len(errors)),
         Series(name="shop.test", measure="errors", points=errors),
     )
-    hosts = GetHistoryResponse(first_s=0, step_s=60, series=series)
+    hosts = GetHistoryResponse(first_at_s=0, step_s=60, series=series)
     finding = find_error_regression("shop", make_service(service("web")), release, hosts)
     assert (finding is not None) is is_blamed
     assert finding is None or "from 0.0% to 10.0% (360 of 3600 requests)" in finding.message

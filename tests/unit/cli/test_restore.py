@@ -14,7 +14,7 @@ import pytest
 from skep.client.backupfile import BackupWriter
 from skep.domain.base import ClusterId, ConfigId, NodeId, VolumeId
 from skep.domain.identity import Role
-from skep.domain.messages.managers import BackupHead, BackupPart
+from skep.domain.messages.managers import BackupChunk, BackupHeader
 from skep.domain.rows.objects import Cluster, Config, Volume, VolumeLocation
 from skep.domain.spec.storage import ConfigSpec
 from skep.manager.database.raft.context import Context, Tasks
@@ -43,12 +43,12 @@ def write_backup(shell: Shell) -> Path:
     location = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n1"))
     database.tables.put(Volume(id=VolumeId("v"), name="data", locations=(location,)))
     database.tables.put(node(id=NodeId("n1"), name="w1"))
-    head = BackupHead(cluster_id=ClusterId(OLD_ID), version=9, wall_ns=1, release="0")
+    head = BackupHeader(cluster_id=ClusterId(OLD_ID), version=9, wall_ns=1, release="0")
     writer = BackupWriter()
     parts = [
-        BackupPart(head=head),
-        *(BackupPart(chunk=chunk) for chunk in snapshot_chunks(database)),
-        BackupPart(is_last=True),
+        BackupChunk(head=head),
+        *(BackupChunk(chunk=chunk) for chunk in snapshot_chunks(database)),
+        BackupChunk(is_last=True),
     ]
     path = shell.directory / "old.skep"
     path.write_bytes(b"".join(map(writer.add, parts)))

@@ -131,7 +131,7 @@ def test_key_value_pairs_become_json_maps() -> None:
         role=NodeRole.WORKER,
         description=NodeDescription(hostname="w1", attributes=(("cpu", "not limited"),)),
     )
-    assert to_json_value(node)["description"]["notes"] == {"cpu": "not limited"}
+    assert to_json_value(node)["description"]["attributes"] == {"cpu": "not limited"}
     assert to_json_value(node)["labels"] == {}
 
 

@@ -18,7 +18,7 @@ def history(
     *series: tuple[str, str, Sequence[float]], annotations: Sequence[Annotation] = ()
 ) -> GetHistoryResponse:
     return GetHistoryResponse(
-        first_s=FIRST_S,
+        first_at_s=FIRST_S,
         step_s=STEP_S,
         series=tuple(
             Series(name=name, measure=measure, points=tuple(points))
@@ -30,7 +30,7 @@ def history(
 
 def release(step: int, revision: int, what: str = "release") -> Annotation:
     at_s = FIRST_S + step * STEP_S + 3
-    return Annotation(at_s=at_s, what=what, text=f"revision {revision}", service="web")
+    return Annotation(at_s=at_s, kind=what, text=f"revision {revision}", service="web")
 
 
 def test_latency_regression_names_the_revision() -> None:

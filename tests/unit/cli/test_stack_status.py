@@ -304,7 +304,7 @@ def test_stack_ls_shows_the_status(shell: Shell) -> None:
     update = updating(UpdateState.PAUSED, failed="shop_web", reason="exit 1")
     shell.cluster.put(row, update=update)
     assert shell.rows("stack ls")[0]["status"] == "Update paused: shop_web: exit 1"
-    assert shell.rows("stack ls")[0]["is_well"] is False
+    assert shell.rows("stack ls")[0]["is_healthy"] is False
 
 
 def crash_service(shell: Shell, name: str) -> None:
@@ -322,7 +322,7 @@ def test_stack_why_finds_the_cause(shell: Shell) -> None:
     assert shell.out.startswith("shop: revision 1, 1 of 2 services converged\nshop_db: 0 of 1")
     assert "skep service logs shop_db" in shell.out
     (row,) = shell.rows("stack why shop")
-    assert (row["stack"], row["is_well"]) == ("shop", False)
+    assert (row["stack"], row["is_healthy"]) == ("shop", False)
     assert shell.skep("stack why nope") == 1
 
 

@@ -321,7 +321,7 @@ def test_volume_ls_inspect_and_rm(shell: Shell) -> None:
     assert shell.skep("volume inspect data") == 0
     [inspected] = json.loads(shell.out)
     assert inspected["services"] == ["db"]
-    assert inspected["volume"]["places"][0]["node_id"] == "w1-id"
+    assert inspected["volume"]["locations"][0]["node_id"] == "w1-id"
     assert shell.skep("volume rm data") == 5
     assert "volume 'data' is used by service db" in shell.err
     assert shell.skep("volume rm old") == 0

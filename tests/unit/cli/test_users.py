@@ -142,7 +142,7 @@ def test_invalid_user_commands_are_rejected(
 def use_expiring_identity(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
     """Switch to a context for a user with a certificate that expires in `days` days."""
     identity_dir = Identities(desk.directory / "made").make(
-        Role.VIEWER, "vera", life_s=days * DAY_S
+        Role.VIEWER, "vera", lifetime_s=days * DAY_S
     )
     monkeypatch.delenv("SKEP_ADDRESS")
     context = contexts.Context(managers=("127.32.0.1:4000",), identity=str(identity_dir))

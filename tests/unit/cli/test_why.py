@@ -993,7 +993,7 @@ def test_service_why_command(shell: Shell) -> None:
     assert "web.1  pending for" in shell.out
     assert "\x1b" not in shell.out
     (diagnosis,) = shell.rows("service why web")
-    assert diagnosis["is_well"] is False
+    assert diagnosis["is_healthy"] is False
     assert json.dumps(diagnosis["findings"]).count("no node") == 1
 
 

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from skep.client import backupfile
 from skep.client.backupfile import BackupCorrupt, BackupWriter, WrongPassphrase, read_backup
 from skep.domain.base import ClusterId, replace
-from skep.domain.messages.managers import BackupHead, BackupPart
+from skep.domain.messages.managers import BackupChunk, BackupHeader
 
-HEAD = BackupHead(cluster_id=ClusterId("c1"), version=7, wall_ns=5, release="0.1.0")
+HEAD = BackupHeader(cluster_id=ClusterId("c1"), version=7, wall_ns=5, release="0.1.0")
 PARTS = (
-    BackupPart(head=HEAD),
-    BackupPart(chunk=b"first rows"),
-    BackupPart(chunk=b"second rows"),
-    BackupPart(is_last=True),
+    BackupChunk(head=HEAD),
+    BackupChunk(chunk=b"first rows"),
+    BackupChunk(chunk=b"second rows"),
+    BackupChunk(is_last=True),
 )
 
 
@@ -32,7 +32,7 @@ def write_backup(passphrase: str = "") -> bytes:
     return data
 
 
-def read_parts(data: bytes, passphrase: str = "") -> tuple[BackupPart, ...]:
+def read_parts(data: bytes, passphrase: str = "") -> tuple[BackupChunk, ...]:
     return tuple(read_backup(io.BytesIO(data).read, lambda: passphrase))
 
 
@@ -79,7 +79,7 @@ def test_trailing_data_is_rejected() -> None:
 def test_encrypted_blocks_are_bound_to_their_header() -> None:
     # Anyone who can write the file can recompute its digests, but decryption still fails.
     writer = BackupWriter(passphrase="a word", salt=b"salt")
-    head = writer.add(BackupPart(head=replace(HEAD, version=8)))
+    head = writer.add(BackupChunk(head=replace(HEAD, version=8)))
     del writer
     original = write_backup("a word")
     forged = _with_new_digests(head, original)

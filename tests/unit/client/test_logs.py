@@ -11,14 +11,14 @@ from skep.api import codec
 from skep.client import Cluster, NotFound, Unavailable, connect
 from skep.client.cluster import tail_task_logs
 from skep.domain.base import TaskId
-from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest, LogStream
+from skep.domain.messages.logs import LogEvent, LogLine, LogStream, ReadLogsRequest
 from skep.errors import CallError, Code, StreamBroken
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 from tests.support.inprocess.transport import ClientStream
 
 
 def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
-    cluster.transport.stub("Logs")
+    cluster.transport.stub("ReadLogs")
 
     async def main() -> None:
         async with connect(ADDRESSES, env=cluster.env, deadline_s=20.0) as sdk:
@@ -37,8 +37,8 @@ def inject(stream: ClientStream, *events: LogEvent | Exception | None) -> None:
         stream.inject(item)
 
 
-def sent_request(stream: ClientStream) -> LogsRequest:
-    return codec.decode(LogsRequest, stream.sent[0])
+def sent_request(stream: ClientStream) -> ReadLogsRequest:
+    return codec.decode(ReadLogsRequest, stream.sent[0])
 
 
 async def collect(sdk: Cluster, lines: list[str], *, follow: bool) -> None:
@@ -52,7 +52,7 @@ def test_broken_stream_resumes_at_last_position(cluster: InProcessCluster) -> No
         seen: list[str] = []
         reading = asyncio.ensure_future(collect(sdk, seen, follow=True))
         first = await cluster.transport.stream(0)
-        assert sent_request(first) == LogsRequest(services=("web",), tail=5, follow=True)
+        assert sent_request(first) == ReadLogsRequest(services=("web",), tail=5, follow=True)
         unavailable = CallError(Code.UNAVAILABLE, "leadership has changed")
         inject(first, event("", "0", "t2"), event("a", "1"), event("b", "2"), unavailable)
         second = await cluster.transport.stream(1)
@@ -119,7 +119,7 @@ def test_tail_task_logs_returns_last_lines_or_problem(cluster: InProcessCluster)
     async def script(sdk: Cluster) -> None:
         reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         stream = await cluster.transport.stream(0)
-        assert sent_request(stream) == LogsRequest(tasks=("t1",), tail=2)
+        assert sent_request(stream) == ReadLogsRequest(tasks=("t1",), tail=2)
         inject(stream, event("a"), event("b"), event("c"), None)
         lines, problem = await reading
         assert ([line.text for line in lines], problem) == ([b"b", b"c"], "")

@@ -74,7 +74,7 @@ def test_watch_without_version_starts_at_current_version(cluster: InProcessClust
         watching = asyncio.create_task(collect(sdk, received, 2, from_version=None))
         stream = await cluster.transport.stream(0)
         assert sent_request(stream) == WatchRequest(
-            from_version=cluster.version, kinds=("service",), is_batched=True
+            from_version=cluster.version, kinds=("service",), batch_events=True
         )
         await sdk.services.create(replace(SPEC, name="a"))
         await watching
@@ -115,13 +115,13 @@ def test_batched_events_are_yielded_individually(cluster: InProcessCluster) -> N
         watching = asyncio.create_task(collect(sdk, received, 4))
         stream = await cluster.transport.stream(0)
         events = [change(12, name) for name in "abcd"]
-        stream.inject(replace(events[0], more=tuple(events[1:3])))
+        stream.inject(replace(events[0], batch=tuple(events[1:3])))
         stream.cut()
         stream = await cluster.transport.stream(1)
-        stream.inject(replace(events[0], more=tuple(events[1:])))
+        stream.inject(replace(events[0], batch=tuple(events[1:])))
         await watching
         assert names(received) == list("abcd")
-        assert not any(event.more for event in received)
+        assert not any(event.batch for event in received)
 
     run(cluster, script)
 

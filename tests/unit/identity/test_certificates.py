@@ -56,7 +56,7 @@ def test_certificate_has_identity_uri_and_only_managers_have_dns_name(role: Role
 
 
 def test_certificates_never_outlive_their_root() -> None:
-    root = certificates.new_root(CLUSTER, NOW_NS, life_s=10 * DAY_S)
+    root = certificates.new_root(CLUSTER, NOW_NS, lifetime_s=10 * DAY_S)
     signed = certificates.sign(root, PUBLIC, identity(Role.ADMIN), Lifetime(NOW_NS, 90 * DAY_S))
     remaining_s = (certificates.read_caller(signed).expires_at_ns - NOW_NS) / SECOND_NS
     assert 10 * DAY_S - 2 <= remaining_s <= 10 * DAY_S

@@ -88,10 +88,10 @@ def _identities() -> tuple[tempfile.TemporaryDirectory[str], Identities]:
 
 
 def new_credentials(
-    node_id: str, role: Role = Role.WORKER, life_s: float | None = None
+    node_id: str, role: Role = Role.WORKER, lifetime_s: float | None = None
 ) -> Credentials:
     """Issue new credentials from the test cluster's CA."""
-    return _identities()[1].credentials(role, node_id, life_s)
+    return _identities()[1].credentials(role, node_id, lifetime_s)
 
 
 @functools.cache
@@ -401,7 +401,7 @@ class Netproxy:
 
     async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         return Diagnosis(
-            question_id=question.id,
+            query_id=question.id,
             node_id=self.node_id,
             plane="relay",
             details=(f"asked {question.id}",),

@@ -79,7 +79,7 @@ class Node:
         while process.poll() is None:
             try:
                 data = await channel.call(
-                    "skep.v1.Attach/Attach", codec.encode(request), deadline_s=5
+                    "skep.v1.Netproxy/Attach", codec.encode(request), deadline_s=5
                 )
                 self.attached = codec.decode(AttachResponse, data)
                 await channel.close()

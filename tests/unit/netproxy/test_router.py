@@ -206,7 +206,7 @@ def test_router_reads_from_a_dedicated_directory(tmp_path: Path) -> None:
             assert tls["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
             assert "PRIVATE KEY" in tls["stores"]["default"]["defaultCertificate"]["keyFile"]
             # The router may be restarting.
-            server.set_files(RouterFiles(is_here=False))
+            server.set_files(RouterFiles(is_local=False))
             assert json.loads((directory / ROUTER_FILE).read_text())["tls"] == tls
             assert (directory / ROUTER_FILE).stat().st_mode & 0o777 == 0o600
             connection = await connect_as_router(directory)

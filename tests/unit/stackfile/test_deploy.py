@@ -287,7 +287,7 @@ def test_container_labels_on_process_warn() -> None:
 def test_global_mode() -> None:
     stack = load(service("deploy: {mode: global}"))
     assert (stack.only.mode, stack.only.replicas) == (ServiceMode.GLOBAL, 1)
-    assert stack.spec.replicas_kept == ()
+    assert stack.spec.preserve_replicas == ()
     assert stack_values(stack.spec)["services"]["a"]["deploy"] == {"mode": "global"}
 
 

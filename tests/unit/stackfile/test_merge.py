@@ -156,7 +156,7 @@ def test_unspecified_replicas_keep_the_current_count(
 ) -> None:
     stack = load(*files)
     assert stack.only.replicas == (replicas or 1)
-    assert stack.spec.replicas_kept == (("shop_a",) if replicas is None else ())
+    assert stack.spec.preserve_replicas == (("shop_a",) if replicas is None else ())
     deployed = stack_values(stack.spec)["services"]["a"]["deploy"]
     assert deployed.get("replicas") == replicas
 

@@ -150,7 +150,7 @@ def test_remove_stack_removes_its_services(cluster: InProcessCluster) -> None:
 
 def test_drain_plan_lists_running_jobs_and_can_stop_them(cluster: InProcessCluster) -> None:
     def left_s() -> float:
-        return ((cluster.node("w1").jobs_end_ns or 0) - cluster.wall_ns()) / SECOND_NS
+        return ((cluster.node("w1").jobs_end_at_ns or 0) - cluster.wall_ns()) / SECOND_NS
 
     async def script() -> None:
         cluster.agents.script("sums", Run())
@@ -237,12 +237,12 @@ def test_available_actions_follow_manager_permissions(cluster: InProcessCluster)
         assert details.may == tuple(all_actions.split())
         assert [revision.can_return for revision in details.revisions] == [False, True]
         assert all(task.has_terminal for task in details.tasks if task.look == "running")
-        cluster.transport.respond("GetRights", Permissions(can_read_logs=True, revisions=(1,)))
+        cluster.transport.respond("GetPermissions", Permissions(can_read_logs=True, revisions=(1,)))
         details = await reads.service(sdk, {"ref": "web"})
         assert details.may == tuple(all_actions.replace(" edit", "").split())
         assert not any(task.has_terminal for task in details.tasks)
         cluster.transport.respond(
-            "GetRights", Permissions(refusal="anna is limited to the stacks shop*")
+            "GetPermissions", Permissions(refusal="anna is limited to the stacks shop*")
         )
         assert (await reads.service(sdk, {"ref": "web"})).may == ()
         file = "name: bank\nservices: {web: {command: sleep 9}}"

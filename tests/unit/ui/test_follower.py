@@ -48,7 +48,7 @@ async def wait_for_document(viewer: Viewer, document_id: str) -> dict[str, Any]:
 def test_updates_follow_initial_snapshot(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster, viewer: Viewer) -> None:
         snapshot = json.loads(await viewer.next())
-        assert snapshot["is_whole"]
+        assert snapshot["is_complete"]
         assert {"web", "w1", "m1"} <= {document.get("name") for document in snapshot["put"]}
         task = cluster.report(cluster.task("web.1"), is_healthy=False)
         assert (await wait_for_document(viewer, task.id))["look"] == "unhealthy"
@@ -91,6 +91,6 @@ def test_usage_is_read_from_the_time_series(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster, viewer: Viewer) -> None:
         service = cluster.service("web")
-        assert (await wait_for_document(viewer, f"{service.id}/figures"))["cpu"] == 1.5
+        assert (await wait_for_document(viewer, f"{service.id}/usage"))["cpu"] == 1.5
 
     run(cluster, script)

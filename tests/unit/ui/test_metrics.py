@@ -35,7 +35,7 @@ def test_service_usage_sums_published_ports_only() -> None:
     )
     web = usage.for_service("s1", "web")
     assert web is not None
-    assert (web.id, web.connections, web.errors, web.cpu) == ("s1/figures", 20, 0.5, 0.4)
+    assert (web.id, web.connections, web.errors, web.cpu) == ("s1/usage", 20, 0.5, 0.4)
     assert 1.98e6 < web.memory <= 2e6
 
 

@@ -159,7 +159,7 @@ def test_websocket_accepts_key_in_subprotocol(cluster: InProcessCluster) -> None
             f"{page.base}/live", protocols=protocols, origin=page.base
         ) as live:
             assert '"user":"anna"' in await live.receive_str()
-            assert '"is_whole":true' in await live.receive_str()
+            assert '"is_complete":true' in await live.receive_str()
 
     run(cluster, script)
 

@@ -163,7 +163,7 @@ def test_plan_lists_services_missing_from_file(cluster: InProcessCluster) -> Non
         result, services = await plan(sdk, {"file": new_file})
         assert [service[:2] for service in services] == [("shop_api", "new"), ("shop_web", "kept")]
         assert not result["is_dangerous"]
-        result, services = await plan(sdk, {"file": new_file, "is_prune": True})
+        result, services = await plan(sdk, {"file": new_file, "prune": True})
         assert services[1][1] == "removed"
         assert result["is_dangerous"]
 
@@ -182,7 +182,7 @@ configs: {note: {content: a}}
     async def script(sdk: Cluster) -> None:
         await plan_or_apply(sdk, "deploy", {"file": text, "is_confirmed": True})
         later = text.replace("serve", "crash").replace("db", "api")
-        await plan_or_apply(sdk, "deploy", {"file": later, "is_prune": True, "is_confirmed": True})
+        await plan_or_apply(sdk, "deploy", {"file": later, "prune": True, "is_confirmed": True})
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await reads.stack(sdk, {"ref": "shop"})
         assert (page.revision, page.can_deploy, page.story.is_healthy) == (2, True, True)

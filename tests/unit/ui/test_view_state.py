@@ -68,7 +68,7 @@ def test_only_changed_documents_are_sent() -> None:
 
 def test_snapshot_contains_all_documents() -> None:
     snapshot = flushed_state().snapshot()
-    assert snapshot.is_whole
+    assert snapshot.is_complete
     assert {document.id for document in snapshot.put} >= {"n1", "s1", "t1"}
 
 

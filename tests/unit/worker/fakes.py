@@ -366,7 +366,7 @@ class FakeLeader:
             sequence=self._sequence,
             files_removed=tuple(removed),
             logins=self.logins,
-            has_logins=True,
+            has_credentials=True,
         )
         await self.send(LeaderMessage(assignments=change))
 
@@ -453,7 +453,7 @@ class FakeLeader:
             ),
             files=tuple(self.files.values()),
             logins=self.logins,
-            has_logins=bool(self.logins),
+            has_credentials=bool(self.logins),
         )
         await self.send(LeaderMessage(assignments=complete_set))
 

@@ -106,7 +106,7 @@ class AgentDriver:
             assignments=assignments,
             files=tuple(files),
             logins=tuple(logins),
-            has_logins=bool(logins),
+            has_credentials=bool(logins),
         )
         self._set(f"the leader assigns {names}", frame)
 
@@ -265,7 +265,7 @@ def _describe_dependencies(effect: UpdateDependencies) -> str:
     parts = [f"{file.kind.value} {file.id}" for file in change.files]
     parts += [f"no {id_}" for id_ in change.files_removed]
     parts += [f"login {login.server}" for login in change.logins]
-    parts += ["no logins"] if change.has_logins and not change.logins and not is_all else []
+    parts += ["no logins"] if change.has_credentials and not change.logins and not is_all else []
     return f"take in {'all: ' if is_all else ''}{', '.join(parts)}"
 
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from skep.domain.messages.images import ImageNeeds, ImageNeedsRequest, NeededImage
+from skep.domain.messages.images import GetImageNeedsRequest, ImageNeeds, NeededImage
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import CallError, Retryable
@@ -46,8 +46,10 @@ class NeedChecker:
         needed: tuple[NeededImage, ...] = ()
         if references:
             try:
-                request = ImageNeedsRequest(references=references)
-                needed = (await self.managers.call("Images/Needs", request, ImageNeeds)).images
+                request = GetImageNeedsRequest(references=references)
+                needed = (
+                    await self.managers.call("Images/GetImageNeeds", request, ImageNeeds)
+                ).images
             except CallError as error:
                 raise Retryable(f"cannot check which images are needed: {error.message}") from error
         return {

@@ -9,8 +9,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from skep.domain.address import format_address
 from skep.domain.base import Pairs, Struct
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, LimitExceeded, read_limited
@@ -57,7 +55,7 @@ class ImageSettings(Struct, frozen=True, kw_only=True):
     address. If it is "", the node stores no images.
     """
 
-    directory: str = msgspec.field(name="folder")
+    directory: str
     host: str
     port: int
     engine: str
@@ -337,7 +335,7 @@ class NodeImages(ReadOnly):
         return freed
 
     async def _report(self, report: ImageReport) -> None:
-        await self._managers.call("Images/Report", report, ImageReportResponse)
+        await self._managers.call("Images/ReportImage", report, ImageReportResponse)
 
 
 async def _has_no_image(_name: ImageName) -> bool:

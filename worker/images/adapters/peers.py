@@ -38,7 +38,7 @@ from skep.worker.images.managers import ManagerClient
 
 log = logging.getLogger(__name__)
 
-READ = "skep.v1.ImageNodes/Read"
+READ = "skep.v1.ImageNodes/ReadBlob"
 FRAME_LIMIT_BYTES = PIECE_BYTES + 1024
 CONNECT_DEADLINE_S = 3.0
 REQUEST_DEADLINE_S = 5.0
@@ -169,7 +169,7 @@ class Peers:
     async def locate(self, image: str) -> ImageSources:
         """Return an image's blobs and the nodes that have it. Raises CallError on failure."""
         return await self._managers.call(
-            "Images/Locate", LocateImageRequest(digest=image), ImageSources
+            "Images/LocateImage", LocateImageRequest(digest=image), ImageSources
         )
 
     async def read(self, image: str, digest: str, offset: int) -> AsyncIterator[bytes]:

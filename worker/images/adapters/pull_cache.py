@@ -137,7 +137,7 @@ class PullCache(ReadOnly):
             return None
         image = self.register(name, login)
         try:
-            if self.info is None or not (await self._locate(image)).are_others:
+            if self.info is None or not (await self._locate(image)).has_fallbacks:
                 return None
             engine_login = await self._endpoint.login()
         except (CallError, OSError) as error:
@@ -269,7 +269,9 @@ class PullCache(ReadOnly):
         digests = []
         for digest in await self._work.in_thread(self._store.all_pulled):
             request = LocatePulledRequest(digest=digest)
-            if (await self._managers.call("Images/LocatePulled", request, PulledSources)).is_keeper:
+            if (
+                await self._managers.call("Images/LocatePulled", request, PulledSources)
+            ).is_cache_node:
                 digests.append(digest)
         return digests
 
@@ -404,7 +406,7 @@ class PullCache(ReadOnly):
         sources = image.sources
         for address in (peer for peer in sources.first if peer not in image.failed_sources):
             yield address, self._peers.fetch(address, request)
-        for address in (peer for peer in sources.others if peer not in image.failed_sources):
+        for address in (peer for peer in sources.fallbacks if peer not in image.failed_sources):
             yield address, self._peers.fetch(address, replace(request, is_complete=True))
         yield image.name.server, self._read_from_registry(image, digest, offset)
 

@@ -34,7 +34,7 @@ def run_once(
                 f"({record.method})",
                 field="request_id",
             )
-        return msgspec.msgpack.decode(record.answer, type=response_type)
+        return msgspec.msgpack.decode(record.response, type=response_type)
     response = run()
     # If anything changed, the row also serves as an audit log entry.
     caller = None if tx.is_empty else tx.caller
@@ -43,7 +43,7 @@ def run_once(
         id=request.request_id,
         method=method,
         digest=digest,
-        answer=msgspec.msgpack.encode(response),
+        response=msgspec.msgpack.encode(response),
         caller="" if entry is None else entry.caller,
         subject="" if entry is None else entry.subject,
         address="" if entry is None else entry.address,

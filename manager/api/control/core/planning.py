@@ -82,7 +82,7 @@ def plan_stack(
         services=tuple(services),
         networks_created=response.networks_created,
         files_created=tuple(sorted(created)),
-        kept=response.kept,
+        retained=response.retained,
         renamed=response.renamed,
         path_notes=response.path_notes,
         backup_notes=response.backup_notes,
@@ -117,12 +117,12 @@ def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> 
     stack, names = spec.name, dict[tuple[str, str], str]()
     for config in request.configs:
         config_request = CreateConfigRequest(
-            request_id="", spec=config, stack=stack, is_versioned=True
+            request_id="", spec=config, stack=stack, versioned=True
         )
         names["config", config.name] = create_config(tx, config_request, new_id).config.name
     for secret in request.secrets:
         secret_request = CreateSecretRequest(
-            request_id="", spec=secret, stack=stack, is_versioned=True
+            request_id="", spec=secret, stack=stack, versioned=True
         )
         names["secret", secret.name] = create_secret(tx, secret_request, new_id).name
 

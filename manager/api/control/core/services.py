@@ -390,7 +390,7 @@ def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
     service, job = _find_job(tx, request.ref)
     if service.spec.schedule is None:
         raise failed_precondition(f"job {service.name!r} has no schedule")
-    changed = replace(service, job=replace(job, is_paused=request.is_paused, next_ns=None))
+    changed = replace(service, job=replace(job, is_paused=request.is_paused, next_at_ns=None))
     if job.is_paused is not request.is_paused:
         tx.update(changed)
     return changed

@@ -119,9 +119,9 @@ def deploy_stack(
     steps = _step_job_names(old)
     removed = tuple(name for name in names if request.prune or name in steps)
     written = {at: s for at, s in specs.items() if s.name in selected or not request.is_partial}
-    check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.is_rollback)
+    check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
-    if not request.is_rollback:
+    if not request.rollback:
         foreign_volumes.check(tx, request.spec.name, written, survey)
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, orphans)
@@ -129,7 +129,7 @@ def deploy_stack(
     is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
     stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
     is_changed = stack is not old
-    if old is not None and request.is_rollback:
+    if old is not None and request.rollback:
         _mark_abandoned_images(tx, old, request.spec)
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
@@ -152,10 +152,10 @@ def deploy_stack(
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),
         removed=removed,
-        kept=tuple(name for name in names if name not in removed),
+        retained=tuple(name for name in names if name not in removed),
         networks_created=tuple(networks_created),
         scaled_down=tuple(writer.scaled_down),
-        jobs_kept=tuple(writer.jobs_kept),
+        retained_jobs=tuple(writer.retained_jobs),
         preview_notes=preview_notes,
         mounts=mounts,
         renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
@@ -174,7 +174,7 @@ def _find_unchecked_specs(
     tx: Transaction, old: Stack | None, request: DeployStackRequest
 ) -> list[StackSpec]:
     """Return the specs in a rollback that may never have been authorized."""
-    if old is None or not request.is_rollback:
+    if old is None or not request.rollback:
         return []
     target = _without_digests(request.spec)
     unchecked = (row.spec for row in revisions_of(tx, old) if not row.is_checked)
@@ -183,7 +183,7 @@ def _find_unchecked_specs(
 
 def _find_restored(tx: Transaction, old: Stack | None, request: DeployStackRequest) -> int:
     """Return the number of the revision that a rollback restores, or 0 if there is none."""
-    if old is None or not request.is_rollback:
+    if old is None or not request.rollback:
         return 0
     target = _without_digests(request.spec)
     rows = [row for row in revisions_of(tx, old) if _without_digests(row.spec) == target]
@@ -236,12 +236,12 @@ class _ServiceWriter:
         self.created: list[str] = []
         self.updated: list[str] = []
         self.unchanged: list[str] = []
-        self.jobs_kept: list[str] = []
+        self.retained_jobs: list[str] = []
         self.scaled_down: list[ScaledDown] = []
         self._tx = tx
         self._stack = stack
         self._new_id = new_id
-        self._is_rollback = request.is_rollback
+        self._is_rollback = request.rollback
         update = stack.update
         is_same = update is not None and update.revision == stack.revision
         self._waiting = {
@@ -257,7 +257,7 @@ class _ServiceWriter:
             # This repeats a deploy that is still in progress, so just wait for it.
             (self.created if service is None else self.updated).append(spec.name)
         elif service is None and self._is_rollback and spec.mode.is_job:
-            self.jobs_kept.append(spec.name)
+            self.retained_jobs.append(spec.name)
         elif service is None:
             add_service(self._tx, spec, self._new_id, self._stack.id, field)
             self.before[spec.name] = None
@@ -274,7 +274,7 @@ class _ServiceWriter:
         is_run = not self._is_rollback
         changed = change_service(self._tx, service, spec, field, start_run=is_run)
         if not is_run and changed is not service and spec.mode.is_job:
-            self.jobs_kept.append(spec.name)
+            self.retained_jobs.append(spec.name)
         if is_run and changed is service:
             tasks = self._tx.tasks_of_service(service.id)
             if (retry := retry_job(service, self._tx.now_ns, tasks)) is not None:
@@ -316,21 +316,21 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
     their replica count and force-update counter.
     """
     spec, services = request.spec, []
-    if request.is_rollback:
+    if request.rollback:
         spec = _keep_scaled_counts(tx, spec)
     nodes = tx.all(Node)
     for index, service_spec in enumerate(spec.services):
         service = tx.named(Service, service_spec.name)
         if service is not None:
-            service_spec = with_preserved_fields(service_spec, service.spec, spec.replicas_kept)
+            service_spec = with_preserved_fields(service_spec, service.spec, spec.preserve_replicas)
         field = f"spec.services[{index}]"
         service_spec = with_drivers(tx, with_ids(tx, service_spec, field), field, spec.name)
         # A rollback restores the spec unchanged.
-        if not request.is_rollback:
+        if not request.rollback:
             service_spec = with_default_fencing(service_spec, nodes)
         services.append(service_spec)
     spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
-    return spec if old is None or request.is_rollback else with_releases_of(spec, old.spec)
+    return spec if old is None or request.rollback else with_releases_of(spec, old.spec)
 
 
 def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
@@ -338,22 +338,24 @@ def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
     stack = tx.named(Stack, restored.name)
     current = StackSpec(name=restored.name) if stack is None else stack.spec
     deployed = {spec.name: spec.replicas for spec in current.services}
-    kept = list(restored.replicas_kept)
+    kept = list(restored.preserve_replicas)
     for spec in restored.services:
         service = tx.named(Service, spec.name)
         if service is None or spec.autoscale or spec.replicas == (count := service.spec.replicas):
             continue
-        is_scaled = spec.name in current.replicas_kept or deployed.get(spec.name, count) != count
+        is_scaled = (
+            spec.name in current.preserve_replicas or deployed.get(spec.name, count) != count
+        )
         if with_count_of(tx, spec, service.spec).replicas != count:
             kept = [name for name in kept if name != spec.name]
         elif is_scaled and spec.name not in kept:
             kept.append(spec.name)
-    return replace(restored, replicas_kept=tuple(kept))
+    return replace(restored, preserve_replicas=tuple(kept))
 
 
 def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
     """Clear the replica counts that come from the running services, and not from the stack file."""
-    kept = set(stack.replicas_kept)
+    kept = set(stack.preserve_replicas)
     services = (
         replace(s, replicas=0)
         if (s.autoscale or s.name in kept) and tx.named(Service, s.name)

@@ -45,7 +45,7 @@ def adds_no_spec(view: View, request: Struct) -> bool:
         case UpdateServiceRequest(spec=spec) if service := view.named(Service, spec.name):
             restarted = with_value(service.spec, "task.force_update", spec.task.force_update)
             return spec == replace(restarted, replicas=spec.replicas)
-        case DeployStackRequest(spec=spec, is_rollback=True, preview=None):
+        case DeployStackRequest(spec=spec, rollback=True, preview=None):
             stack = view.named(Stack, spec.name)
             return stack is not None and any(row.spec == spec for row in revisions_of(view, stack))
     return isinstance(request, _BY_REFERENCE)

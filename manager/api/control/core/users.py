@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.base import ClusterId, get_wire_fields, replace
+from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.rows.authority import Authority, Certificate, identity_id
@@ -88,8 +88,8 @@ def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
     user = find_user(tx, request.ref)
     if user.role is UserRole.ADMIN:
         raise Rejected(f"ref: user {user.id!r} is an admin, and admins have no quota", field="ref")
-    for attribute, name in get_wire_fields(request.quota):
-        if getattr(request.quota, attribute) < 0:
+    for name in request.quota.__struct_fields__:
+        if getattr(request.quota, name) < 0:
             raise Rejected(f"quota.{name}: must not be negative", field=f"quota.{name}")
     user = change_allowed_ports(user, request.ports_added, request.ports_removed)
     user = replace(user, quota=request.quota)

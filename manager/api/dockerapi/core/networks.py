@@ -126,7 +126,7 @@ def _ranges(network: Network) -> list[dict[str, str]]:
     subnet = network.subnet or network.spec.subnet
     gateway = network.gateway or network.spec.gateway
     first = [{"Subnet": subnet, "Gateway": gateway}] if subnet else []
-    return first + [{"Subnet": extra} for extra in network.more_subnets]
+    return first + [{"Subnet": extra} for extra in network.extra_subnets]
 
 
 def _options(network: Network) -> dict[str, str]:

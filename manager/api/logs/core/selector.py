@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from skep.domain.base import ServiceId, StackId, TaskId
-from skep.domain.messages.logs import LogsRequest
+from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.stacks import Stack
@@ -44,7 +44,7 @@ class Selection:
         return [row for row in (*stacks, *services) if row is not None]
 
 
-def select(view: View, request: LogsRequest) -> Selection:
+def select(view: View, request: ReadLogsRequest) -> Selection:
     """Resolve the references in a log request.
 
     Raises:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 from skep.domain.base import NodeId, SessionId, TaskId, lookup
-from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest
+from skep.domain.messages.logs import LogEvent, LogLine, ReadLogsRequest
 from skep.domain.messages.session import LogPage, LogStreamRequest, TaskLogRequest
 from skep.domain.rows.objects import Task
 from skep.manager.api.logs.core.selector import (
@@ -92,7 +92,7 @@ class _TaskLog:
 class LogSubscription:
     """Merges the logs of the selected tasks from all their nodes for one client."""
 
-    def __init__(self, request: LogsRequest, selection: Selection, ids: Ids) -> None:
+    def __init__(self, request: ReadLogsRequest, selection: Selection, ids: Ids) -> None:
         self._request = request
         self._selection = selection
         self._ids = ids
@@ -170,7 +170,7 @@ class LogSubscription:
         When a client resumes, its positions indicate which tasks were skipped.
         """
         request, skipped = self._request, frozenset[TaskId]()
-        if request.tail is not None and not request.has_replaced and not request.positions:
+        if request.tail is not None and not request.include_replaced and not request.positions:
             skipped = replaced_task_ids(tasks) - set(self._selection.tasks)
         for task in tasks:
             if task.id in skipped or lookup(request.positions, task.id) == SKIPPED:

@@ -128,13 +128,13 @@ def plan(view: View, settings: Settings, now_ns: int) -> Plan:
         secret = secrets.get(host)
         if secret is None and f"*.{host.partition('.')[2]}" in secrets:
             continue
-        next_ns = now_ns if secret is None else _next_ns(secret, settings, now_ns)
-        if next_ns is None:
+        next_at_ns = now_ns if secret is None else _next_ns(secret, settings, now_ns)
+        if next_at_ns is None:
             continue
-        if next_ns <= now_ns:
+        if next_at_ns <= now_ns:
             due[host] = secret
         else:
-            upcoming.append(next_ns)
+            upcoming.append(next_at_ns)
     most_urgent = sorted(due, key=lambda host: (_urgency(due[host], settings, now_ns), host))
     return Plan({host: due[host] for host in most_urgent}, min(upcoming, default=None), owners)
 
@@ -148,8 +148,10 @@ def _urgency(secret: Secret | None, settings: Settings, now_ns: int) -> tuple[in
     if secret is None:
         return 0, 0
     labels = secret.spec.labels
-    expires_ns = int(lookup(labels, ingress.EXPIRES_NS) or 0) if is_from_ca(secret, settings) else 0
-    return max(0, expires_ns - now_ns), int(lookup(labels, ingress.FAILURES) or 0)
+    expires_at_ns = (
+        int(lookup(labels, ingress.EXPIRES_NS) or 0) if is_from_ca(secret, settings) else 0
+    )
+    return max(0, expires_at_ns - now_ns), int(lookup(labels, ingress.FAILURES) or 0)
 
 
 def remove_obsolete(tx: Transaction, now_ns: int) -> None:
@@ -160,8 +162,8 @@ def remove_obsolete(tx: Transaction, now_ns: int) -> None:
     hosts = host_owners(tx)
     for host, row in list(_by_host(tx.all(Secret))):
         is_user_provided = lookup(row.spec.labels, ingress.NEXT_NS) is None
-        expires_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
-        if host not in hosts and not is_user_provided and expires_ns <= now_ns:
+        expires_at_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
+        if host not in hosts and not is_user_provided and expires_at_ns <= now_ns:
             tx.remove(Secret, row.id)
 
 

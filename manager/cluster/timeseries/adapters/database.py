@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryOf, Subject
+from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryScope, Subject
 from skep.manager.cluster.timeseries.core.minutes import (
     MINUTE_S,
     POINTS,
@@ -72,13 +72,13 @@ or more.
 """
 # The SQL expression for a series' name, by query scope.
 _NAME_EXPRESSIONS = {
-    HistoryOf.SERVICES: "service",
-    HistoryOf.TASKS: "service || '.' || name",
-    HistoryOf.NODES: "node",
-    HistoryOf.PORTS: "service || ':' || name",
-    HistoryOf.HOSTS: "name",
-    HistoryOf.PROTOCOLS: "name",
-    HistoryOf.REVISIONS: "service || ' revision ' || name",
+    HistoryScope.SERVICES: "service",
+    HistoryScope.TASKS: "service || '.' || name",
+    HistoryScope.NODES: "node",
+    HistoryScope.PORTS: "service || ':' || name",
+    HistoryScope.HOSTS: "name",
+    HistoryScope.PROTOCOLS: "name",
+    HistoryScope.REVISIONS: "service || ' revision ' || name",
 }
 
 
@@ -187,7 +187,7 @@ class Database:
             )
             self._db.executemany(
                 "INSERT INTO marks VALUES (?, ?, ?, ?, ?)",
-                [(mark.at_s, mark.what, mark.text, mark.service, mark.node) for mark in marks],
+                [(mark.at_s, mark.kind, mark.text, mark.service, mark.node) for mark in marks],
             )
         self._written_until = max((self._written_until, *(row.key[1] for row in rows)))
 
@@ -281,8 +281,8 @@ class Database:
 
     def read(self, query: RangeQuery, recent: Iterable[Minute] = ()) -> Table:
         """Run a range query, including the `recent` minutes that are not on disk yet."""
-        scope, names, first_s, count, step_s = query
-        table = _TableBuilder(len(MEASURES[SUBJECTS[scope]]), first_s, count, step_s)
+        scope, names, first_at_s, count, step_s = query
+        table = _TableBuilder(len(MEASURES[SUBJECTS[scope]]), first_at_s, count, step_s)
         where, values = f"subject = '{SUBJECTS[scope].value}'", list[str]()
         if names:
             placeholders = ", ".join("?" * len(names))
@@ -292,7 +292,7 @@ class Database:
                 where += f" OR service IN ({placeholders})"
                 values += names
             where += ")"
-        span = (first_s, first_s + count * step_s)
+        span = (first_at_s, first_at_s + count * step_s)
         if step_s < MINUTE_S:
             rows = self._db.execute(
                 f"SELECT {_NAME_EXPRESSIONS[scope]}, at, points FROM series JOIN points ON series "
@@ -302,7 +302,7 @@ class Database:
             for name, at_s, points in rows:
                 table.add_points(name, at_s, _decode_points(points))
         else:
-            if scope is HistoryOf.SERVICES:
+            if scope is HistoryScope.SERVICES:
                 where = where.replace(f"'{Subject.TASK.value}'", f"'{_SERVICE_TOTAL}'", 1)
             tier = "minutes" if step_s < QUARTER_S else "quarters"
             tier_step_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
@@ -313,7 +313,7 @@ class Database:
                 value, grouping = "v{}", ""
             sums = ", ".join(map(value.format, range(table.width)))
             rows = self._db.execute(
-                f"SELECT {_NAME_EXPRESSIONS[scope]}, (at - {first_s}) / {step_s}, {sums} "
+                f"SELECT {_NAME_EXPRESSIONS[scope]}, (at - {first_at_s}) / {step_s}, {sums} "
                 f"FROM series JOIN {tier} ON series = id "
                 f"WHERE {where} AND at >= ? AND at < ? {grouping}",
                 (*values, *span),
@@ -329,7 +329,7 @@ class Database:
                 if step_s < MINUTE_S:
                     table.add_points(name, minute.at_s, minute.points)
                 else:
-                    index = (minute.at_s - first_s) // step_s
+                    index = (minute.at_s - first_at_s) // step_s
                     table.add(
                         name, index, [average * MINUTE_S / step_s for average in minute.averages()]
                     )
@@ -341,7 +341,7 @@ class Database:
             "SELECT at, what, text, service, node FROM marks WHERE at >= ? ORDER BY at", (since_s,)
         )
         return tuple(
-            Annotation(at_s=at, what=what, text=text, service=service, node=node)
+            Annotation(at_s=at, kind=what, text=text, service=service, node=node)
             for at, what, text, service, node in rows
         )
 
@@ -349,11 +349,11 @@ class Database:
 class _TableBuilder:
     """Accumulates a result table, summing points with the same name and time."""
 
-    def __init__(self, width: int, first_s: int, count: int, step_s: int) -> None:
+    def __init__(self, width: int, first_at_s: int, count: int, step_s: int) -> None:
         self.width = width
         self._steps: dict[str, list[Sequence[float | None]]] = {}
         self._unknown = (None,) * width
-        self._first_s, self._count, self._step_s = first_s, count, step_s
+        self._first_s, self._count, self._step_s = first_at_s, count, step_s
 
     def add(self, name: str, index: int, values: Sequence[float | None]) -> None:
         """Add the values for one step. Missing values are None or NaN."""

@@ -28,7 +28,7 @@ def annotation_for(
             text = new.status.error or new.status.state.value
             service, node = new.service_name, node_name(new.node_id or "")
             return Annotation(
-                at_s=at_s, what=CRASH, text=text[:TEXT_LIMIT], service=service, node=node
+                at_s=at_s, kind=CRASH, text=text[:TEXT_LIMIT], service=service, node=node
             )
         case Node(), Node():
             return _node_annotation(old, new, at_s)
@@ -37,7 +37,7 @@ def annotation_for(
 
 def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotation | None:
     def mark(what: str, text: str) -> Annotation:
-        return Annotation(at_s=at_s, what=what, text=text[:TEXT_LIMIT], service=new.name)
+        return Annotation(at_s=at_s, kind=what, text=text[:TEXT_LIMIT], service=new.name)
 
     if old is None:
         return mark(RELEASE, wire_text.revision_annotation(1))
@@ -53,7 +53,7 @@ def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotat
 
 def _node_annotation(old: Node, new: Node, at_s: int) -> Annotation | None:
     def mark(what: str) -> Annotation:
-        return Annotation(at_s=at_s, what=what, text=what, node=new.name)
+        return Annotation(at_s=at_s, kind=what, text=what, node=new.name)
 
     if new.availability is not old.availability:
         return mark(ACTIVE if new.availability is Availability.ACTIVE else DRAINED)

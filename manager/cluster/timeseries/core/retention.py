@@ -5,53 +5,53 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from skep.domain.messages.history import Annotation, HistoryOf, Subject
+from skep.domain.messages.history import Annotation, HistoryScope, Subject
 from skep.manager.cluster.timeseries.core.minutes import Minute, SeriesKey
 
 HOUR_S = 3600
 QUARTER_S = 900
 RETENTION_S = 14 * 24 * HOUR_S
 """Retention of the 15-minute averages. Finer resolutions are retained for an hour."""
-SUBJECTS: Mapping[HistoryOf, Subject] = {
-    HistoryOf.STACKS: Subject.TASK,
-    HistoryOf.SERVICES: Subject.TASK,
-    HistoryOf.TASKS: Subject.TASK,
-    HistoryOf.NODES: Subject.NODE,
-    HistoryOf.PORTS: Subject.PORT,
-    HistoryOf.HOSTS: Subject.HOST,
-    HistoryOf.PROTOCOLS: Subject.PROTOCOL,
-    HistoryOf.REVISIONS: Subject.REVISION,
+SUBJECTS: Mapping[HistoryScope, Subject] = {
+    HistoryScope.STACKS: Subject.TASK,
+    HistoryScope.SERVICES: Subject.TASK,
+    HistoryScope.TASKS: Subject.TASK,
+    HistoryScope.NODES: Subject.NODE,
+    HistoryScope.PORTS: Subject.PORT,
+    HistoryScope.HOSTS: Subject.HOST,
+    HistoryScope.PROTOCOLS: Subject.PROTOCOL,
+    HistoryScope.REVISIONS: Subject.REVISION,
 }
 
 Table = dict[str, list[list[float]]]
 """The points of each measure, keyed by object name."""
 
 
-def series_name(scope: HistoryOf, series: SeriesKey) -> str:
+def series_name(scope: HistoryScope, series: SeriesKey) -> str:
     """Return the name under which a series is reported in the given scope."""
     match scope:
-        case HistoryOf.SERVICES:
+        case HistoryScope.SERVICES:
             return series.service
-        case HistoryOf.TASKS:
+        case HistoryScope.TASKS:
             return f"{series.service}.{series.name}"
-        case HistoryOf.NODES:
+        case HistoryScope.NODES:
             return series.node
-        case HistoryOf.PORTS:
+        case HistoryScope.PORTS:
             return f"{series.service}:{series.name}"
-        case HistoryOf.REVISIONS:
+        case HistoryScope.REVISIONS:
             return f"{series.service} revision {series.name}"
     return series.name
 
 
 class RangeQuery(NamedTuple):
-    """A query for `steps` points, `step_s` apart, starting at `first_s`.
+    """A query for `steps` points, `step_s` apart, starting at `first_at_s`.
 
     It covers the objects in `names`, or all objects in the scope if `names` is empty.
     """
 
-    scope: HistoryOf
+    scope: HistoryScope
     names: tuple[str, ...]
-    first_s: int
+    first_at_s: int
     steps: int
     step_s: int
 

@@ -23,7 +23,7 @@ def observe_backups(view: View, now_ns: int) -> Iterator[Condition]:
             continue
         subject = f"Backup of {series.title}"
         problems = (
-            ("is corrupt", health.is_damaged),
+            ("is corrupt", health.is_corrupt),
             ("failed", health.is_failed),
             ("is overdue", health.is_overdue),
         )
@@ -33,9 +33,9 @@ def observe_backups(view: View, now_ns: int) -> Iterator[Condition]:
         if not problem:
             state = State.HEALTHY if good_at_ns else State.UNKNOWN
             yield Condition(key, state, f"{subject} has recovered", details.copy)
-        elif is_node_down(view, health.node_id) and not health.is_damaged:
+        elif is_node_down(view, health.node_id) and not health.is_corrupt:
             yield Condition(key, State.SUPPRESSED)
         else:
             details = [health.reason, *details, "Details: skep backup status"]
-            title, stage = f"{subject} {problem}", problem if health.is_damaged else ""
+            title, stage = f"{subject} {problem}", problem if health.is_corrupt else ""
             yield Condition(key, State.FAILING, title, details.copy, FAILURE_DELAY_S, stage)

@@ -107,7 +107,7 @@ class Workloads:
         finished = [run for run in runs if run.state in (RunState.COMPLETE, RunState.FAILED)]
         if not finished:
             return Condition(key, State.UNKNOWN)
-        run = max(finished, key=lambda run: (run.ended_ns or 0, run.number))
+        run = max(finished, key=lambda run: (run.finished_at_ns or 0, run.number))
         if run.state is RunState.COMPLETE:
             return Condition(key, State.HEALTHY, f"Scheduled job {service.name} succeeded")
         if self._is_failure_expected(service, stack):

@@ -79,7 +79,7 @@ class Heartbeat(Frame, frozen=True, tag="heartbeat"):
     term: Number
 
 
-class AppendResponse(Frame, frozen=True, tag="append_answer"):
+class AppendResponse(Frame, frozen=True, tag="append_response"):
     """The response to Append and Heartbeat.
 
     If `matched` is set, all entries before `next_index` are durable on the sender and match the
@@ -102,7 +102,7 @@ class VoteRequest(Frame, frozen=True, tag="vote_request"):
     pre: bool
 
 
-class VoteResponse(Frame, frozen=True, tag="vote_answer"):
+class VoteResponse(Frame, frozen=True, tag="vote_response"):
     """A granted vote. A denied vote has no response."""
 
     term: Number
@@ -128,7 +128,7 @@ class ReadProbe(Frame, frozen=True, tag="read_probe"):
     round: Number
 
 
-class ReadResponse(Frame, frozen=True, tag="read_answer"):
+class ReadResponse(Frame, frozen=True, tag="read_response"):
     """A ReadIndex confirmation that the sender has not seen a higher term."""
 
     term: Number
@@ -151,7 +151,7 @@ class SnapshotChunk(Frame, frozen=True, tag="snapshot_chunk"):
     data: bytes
 
 
-class SnapshotResponse(Frame, frozen=True, tag="snapshot_answer"):
+class SnapshotResponse(Frame, frozen=True, tag="snapshot_response"):
     """The response to a snapshot transfer.
 
     If `installed` is set, everything up to `index` is durable on the sender. Otherwise, the

@@ -224,6 +224,6 @@ class Database:
                 break
             expired.append(oldest.id)
             count -= 1
-            size -= len(oldest.answer)
+            size -= len(oldest.response)
         for id_ in expired:
             self.tables.remove(IdempotencyRecord, id_)

@@ -56,12 +56,12 @@ TABLES: Mapping[str, type[Object]] = {
     "volume": Volume,
     "registry": Registry,
     "unlock_key": UnlockKey,
-    "request": IdempotencyRecord,
+    "idempotency_record": IdempotencyRecord,
     "authority": Authority,
     "revocation": Revocation,
     "certificate": Certificate,
     "user": User,
-    "audit": AuditEntry,
+    "audit_entry": AuditEntry,
     "storage_pool": StoragePool,
     "task_user": TaskUser,
     "stack_revision": StackRevision,
@@ -210,7 +210,7 @@ class Tables:
         elif type(row) is Revision:
             self._revisions.setdefault(row.service_id, {})[row.id] = row
         elif type(row) is IdempotencyRecord:
-            self.responses_bytes += len(row.answer)
+            self.responses_bytes += len(row.response)
 
     def _unindex(self, row: Object) -> None:
         key = name_key(row)
@@ -226,7 +226,7 @@ class Tables:
         elif type(row) is Revision:
             _drop(self._revisions, row.service_id, row.id)
         elif type(row) is IdempotencyRecord:
-            self.responses_bytes -= len(row.answer)
+            self.responses_bytes -= len(row.response)
 
     def check_invariants(self) -> None:
         """Verify the indexes against the tables. Used by tests and the simulator."""
@@ -234,7 +234,7 @@ class Tables:
         assert {id_ for rows in self._by_service.values() for id_ in rows} == set(tasks)
         extra = {id_ for id_, task in tasks.items() if task.is_extra}
         assert {id_ for rows in self._extra.values() for id_ in rows} == extra
-        response_sizes = (len(row.answer) for row in self._objects[IdempotencyRecord].values())
+        response_sizes = (len(row.response) for row in self._objects[IdempotencyRecord].values())
         assert self.responses_bytes == sum(response_sizes)
         revisions = {id_ for rows in self._revisions.values() for id_ in rows}
         assert revisions == set(self._objects[Revision])

@@ -45,7 +45,7 @@ def list_backups(view: View, series_id: str) -> list[Backup]:
 def find_latest_good(view: View, series_id: str) -> Backup | None:
     """Return the latest backup of a series that is not damaged."""
     return next(
-        (row for row in reversed(list_backups(view, series_id)) if not row.is_damaged), None
+        (row for row in reversed(list_backups(view, series_id)) if not row.is_corrupt), None
     )
 
 
@@ -61,7 +61,7 @@ def expire(tx: Transaction, series_id: str) -> None:
     if policy is None or policy.keep is None or get_settings(tx).is_paused:
         return
     backups = list_backups(tx, series_id)
-    good = [backup for backup in backups if not backup.is_damaged]
+    good = [backup for backup in backups if not backup.is_corrupt]
     if not good:
         return
     retained = select_retained(good, policy.keep, policy.timezone) | list_in_use(tx)
@@ -122,15 +122,15 @@ def pin_latest(tx: Transaction, series_id: str) -> None:
 def mark_damaged(tx: Transaction, backup_id: str) -> None:
     """Record that a backup has missing or corrupt data, and stop writing to its repository."""
     backup = tx.get(Backup, backup_id)
-    if backup is not None and not backup.is_damaged:
-        tx.update(replace(backup, is_damaged=True))
+    if backup is not None and not backup.is_corrupt:
+        tx.update(replace(backup, is_corrupt=True))
         abandon_repository(tx, backup.series_id, backup.repository)
 
 
 def mark_intact(tx: Transaction, backup_id: str) -> None:
     """Record that a damaged backup is readable again, for example after a server was repaired."""
     if (backup := tx.get(Backup, backup_id)) is not None:
-        tx.update(replace(backup, is_damaged=False))
+        tx.update(replace(backup, is_corrupt=False))
 
 
 def abandon_repository(tx: Transaction, series_id: str, location: RepositoryLocation) -> None:
@@ -140,7 +140,7 @@ def abandon_repository(tx: Transaction, series_id: str, location: RepositoryLoca
     repository = None if series.repository == location else series.repository
     series = replace(series, repository=repository, abandoned=abandoned[-ABANDONED_LIMIT:])
     tx.update(
-        replace(schedule_replacement(series, tx.now_ns), damaged_at_ns=tx.now_ns, checked_at_ns=0)
+        replace(schedule_replacement(series, tx.now_ns), corrupt_at_ns=tx.now_ns, checked_at_ns=0)
     )
 
 

@@ -25,16 +25,16 @@ def _assess(
     good = {
         row.taken_at_ns: why_unavailable(view, row.repository)
         for row in backups
-        if not row.is_damaged
+        if not row.is_corrupt
     }
     good_at_ns = max(good, default=0)
     unavailable = good.get(good_at_ns, "")
     failure = (series.error or series.cleanup_error) if series.policy is not None else ""
     is_overdue = not is_paused and 0 < series.overdue_at_ns <= now_ns
-    is_damaged = series.damaged_at_ns > good_at_ns
-    is_damaged &= series.policy is not None or any(row.is_damaged for row in backups)
+    is_corrupt = series.corrupt_at_ns > good_at_ns
+    is_corrupt &= series.policy is not None or any(row.is_corrupt for row in backups)
     problems = (
-        "the repository has missing or corrupt data" if is_damaged else "",
+        "the repository has missing or corrupt data" if is_corrupt else "",
         failure,
         unavailable and f"the latest backup is {unavailable}",
         "the scheduled backup is overdue" if is_overdue else "",
@@ -51,6 +51,6 @@ def _assess(
         is_unavailable=bool(unavailable),
         is_failed=bool(failure),
         is_overdue=is_overdue,
-        is_damaged=is_damaged,
+        is_corrupt=is_corrupt,
         reason="; ".join(dict.fromkeys(filter(None, problems))),
     )

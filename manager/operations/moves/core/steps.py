@@ -90,7 +90,9 @@ def fail(tx: Transaction, move: VolumeMove, reason: str) -> None:
 def drain(tx: Transaction, node: Node, *, ignore_budget: bool) -> None:
     """Drain a node that has no volumes left to move."""
     if node.availability is not Availability.DRAIN:
-        node = replace(node, jobs_end_ns=tx.now_ns + JOB_DEADLINE_NS, ignores_budget=ignore_budget)
+        node = replace(
+            node, jobs_end_at_ns=tx.now_ns + JOB_DEADLINE_NS, ignores_budget=ignore_budget
+        )
         tx.update(replace(node, availability=Availability.DRAIN))
 
 

@@ -130,7 +130,7 @@ def _fail_active_runs(service: Service, now_ns: int) -> Service:
     if service.job is None:
         return service
     runs = (
-        replace(run, state=RunState.FAILED, ended_ns=now_ns, message=_INTERRUPTED)
+        replace(run, state=RunState.FAILED, finished_at_ns=now_ns, message=_INTERRUPTED)
         if run.is_active
         else run
         for run in service.job.runs

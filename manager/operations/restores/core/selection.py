@@ -45,7 +45,7 @@ def count_copies(volume: Volume) -> int:
 
 def why_unusable(view: View, backup: Backup) -> str:
     """Return why a backup cannot be restored now, or "" if it can."""
-    return "it is corrupt" if backup.is_damaged else why_unavailable(view, backup.repository)
+    return "it is corrupt" if backup.is_corrupt else why_unavailable(view, backup.repository)
 
 
 def select_backup(

@@ -56,7 +56,7 @@ class JobResult(NamedTuple):
     error: str = ""
     is_interrupted: bool = False
     """Whether the job did not start or was cut off, so that it should be repeated."""
-    is_damaged: bool = False
+    is_corrupt: bool = False
     """Whether the node reports that the backup is corrupt."""
     output: str = ""
 
@@ -119,7 +119,7 @@ def record_result(tx: Transaction, restore_id: str, work: Work, result: JobResul
 
 
 def _record_failure(tx: Transaction, restore: Restore, result: JobResult) -> None:
-    if result.is_damaged:
+    if result.is_corrupt:
         mark_damaged(tx, restore.parts[restore.part_index].backup_id)
     must_succeed = restore.phase is RestorePhase.REVERTING and has_displaced_data(restore)
     if result.is_interrupted or must_succeed:

@@ -33,6 +33,6 @@ def is_host_address(network: Network, address: str) -> bool:
     if not subnet:
         return False
     gateway = network.gateway or network.spec.gateway or address_text(span_of(subnet)[0] + 1)
-    spans = map(span_of, (subnet, *network.more_subnets))
+    spans = map(span_of, (subnet, *network.extra_subnets))
     number = address_number(address)
     return address != gateway and any(first < number < last for first, last in spans)

@@ -42,7 +42,7 @@ def min_share_prefix(cluster: Cluster) -> int:
 def known_subnets(network: Network) -> tuple[str, ...]:
     """Return a network's subnets, including a requested subnet that is not yet allocated."""
     first = network.subnet or network.spec.subnet
-    return (first, *network.more_subnets) if first else network.more_subnets
+    return (first, *network.extra_subnets) if first else network.extra_subnets
 
 
 def build_subnet_pool(view: View, cluster: Cluster, cursor: int | None) -> SubnetPool:
@@ -69,7 +69,7 @@ def pool_usage_fraction(view: View, networks: Iterable[Network]) -> float:
     pools = [span_of(pool) for cluster in view.all(Cluster) for pool in pools_of(cluster)]
     used = 0
     for row in networks:
-        for first, last in map(span_of, filter(None, (row.spec.subnet, *row.more_subnets))):
+        for first, last in map(span_of, filter(None, (row.spec.subnet, *row.extra_subnets))):
             used += sum(max(0, min(last, end) - max(first, begin) + 1) for begin, end in pools)
     return used / max(1, sum(end - begin + 1 for begin, end in pools))
 
@@ -95,7 +95,7 @@ def expand_network(
         desired_prefix = max(min_prefix - GROWTH_BITS, MIN_GROWTH_PREFIX, min_share_prefix(cluster))
         prefixes = range(min(desired_prefix, cluster.subnet_prefix), cluster.subnet_prefix + 1)
         if (subnet := subnets.take(*prefixes)) is not None:
-            expanded = replace(network, more_subnets=(*network.more_subnets, subnet))
+            expanded = replace(network, extra_subnets=(*network.extra_subnets, subnet))
             if owner := network.owner:
                 owned = (row for row in view.all(Network) if row.owner == owner)
                 networks = {**{row.id: row for row in owned}, expanded.id: expanded}.values()

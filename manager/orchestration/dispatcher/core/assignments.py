@@ -169,7 +169,7 @@ class SentAssignments:
             removed=removed,
             files_removed=files_removed,
             logins=() if is_unchanged else logins,
-            has_logins=not is_unchanged,
+            has_credentials=not is_unchanged,
         )
         return [*(replace(item, is_partial=True) for item in frames[:-1]), frames[-1]]
 

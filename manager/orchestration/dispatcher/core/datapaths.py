@@ -210,9 +210,9 @@ def _attribute(
 
 def _find_direction(entry: _Failures) -> PathDirection:
     """Return the blocked direction. A node that hears its peers cannot send to them."""
-    hears = any(result.is_heard for result in entry.own)
-    is_heard = any(result.is_heard for result in entry.others)
-    if hears == is_heard:
+    hears = any(result.is_received for result in entry.own)
+    is_received = any(result.is_received for result in entry.others)
+    if hears == is_received:
         return PathDirection.UNKNOWN
     return PathDirection.OUTBOUND if hears else PathDirection.INBOUND
 

@@ -9,7 +9,12 @@ from typing import Any
 from skep.domain.base import NodeId, lookup, pairs, replace
 from skep.domain.host_networks import EGRESS_ATTRIBUTE
 from skep.domain.identity import Role
-from skep.domain.messages.session import KeptImage, NodeDirective, RegisterRequest, VolumeDeleted
+from skep.domain.messages.session import (
+    NodeDirective,
+    RegisterRequest,
+    RetainedImage,
+    VolumeDeleted,
+)
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.images import PORT_ATTRIBUTE, Image
 from skep.domain.rows.nodes import (
@@ -132,7 +137,7 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
     )
 
 
-def images_on(view: View, node_id: NodeId) -> tuple[KeptImage, ...]:
+def images_on(view: View, node_id: NodeId) -> tuple[RetainedImage, ...]:
     """Return the images that a node should store, by digest. An image may have several names."""
     is_complete: dict[str, bool] = {}
     for image in view.all(Image):
@@ -140,7 +145,7 @@ def images_on(view: View, node_id: NodeId) -> tuple[KeptImage, ...]:
             if copy.node_id == node_id:
                 is_complete[image.digest] = is_complete.get(image.digest, True) and copy.is_complete
     return tuple(
-        KeptImage(digest=digest, is_known=is_complete[digest]) for digest in sorted(is_complete)
+        RetainedImage(digest=digest, is_known=is_complete[digest]) for digest in sorted(is_complete)
     )
 
 

@@ -240,16 +240,16 @@ def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: st
     for role in roles:
         id_ = identity_id(role, node_id)
         certificate = tx.get(Certificate, id_)
-        expires_ns, key = tx.now_ns + MAX_LIFETIME_NS, ""
+        expires_at_ns, key = tx.now_ns + MAX_LIFETIME_NS, ""
         if certificate is not None:
             # Database time stays ahead if a leader's clock was ever ahead. A certificate that has
             # expired in database time may therefore still be accepted, but for no longer than the
             # lifetime of a new certificate.
             max_expires_ns = tx.now_ns + authority.node_life_s * SECOND_NS
-            expires_ns, key = max(certificate.expires_at_ns, max_expires_ns), certificate.key
+            expires_at_ns, key = max(certificate.expires_at_ns, max_expires_ns), certificate.key
             tx.remove(Certificate, id_)
         if tx.get(Revocation, id_) is None:
-            tx.create(Revocation(id=id_, expires_at_ns=expires_ns, reason=reason, key=key))
+            tx.create(Revocation(id=id_, expires_at_ns=expires_at_ns, reason=reason, key=key))
     rotation.finish(tx)
 
 

@@ -36,7 +36,7 @@ def start_waiting_run(
     reason = _wait_reason(snapshot, job.waiting, [run for run in earlier if run not in stuck])
     run = replace(job.waiting, message=reason)
     if not reason:
-        run = replace(run, is_waiting=False, started_ns=snapshot.now_ns)
+        run = replace(run, is_waiting=False, started_at_ns=snapshot.now_ns)
     return with_run(service, run)
 
 

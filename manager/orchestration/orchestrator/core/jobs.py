@@ -72,11 +72,11 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     if not snapshot.is_cluster_paused:
         service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
     elif service.job is not None:
-        service = replace(service, job=replace(service.job, next_ns=None))
+        service = replace(service, job=replace(service.job, next_at_ns=None))
     service = start_waiting_run(snapshot, service, tasks)
     job = service.job or JobStatus()
-    if job.next_ns is not None:
-        plan.recheck(snapshot.now_ns + min(max(job.next_ns - clock_ns, 0), CLOCK_RECHECK_NS))
+    if job.next_at_ns is not None:
+        plan.recheck(snapshot.now_ns + min(max(job.next_at_ns - clock_ns, 0), CLOCK_RECHECK_NS))
     active = {run.number for run in job.active}
     for task in snapshot.tasks:
         if task.run not in active and task.is_wanted and not task.is_terminal:
@@ -86,9 +86,9 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
         last = next((run for run in reversed(job.runs) if not run.is_waiting), None)
         if last is not None and job.waiting is None and _continues_on_new_nodes(snapshot, last):
             # As in Swarm, nodes that join after the run still get their task.
-            last = replace(last, state=RunState.RUNNING, ended_ns=None, message="")
+            last = replace(last, state=RunState.RUNNING, finished_at_ns=None, message="")
             if snapshot.spec.time_limit_ns is not None:
-                last = replace(last, started_ns=snapshot.now_ns)
+                last = replace(last, started_at_ns=snapshot.now_ns)
             service = with_run(service, last)
             job = service.job or JobStatus()
         runs = (
@@ -146,7 +146,7 @@ class _RunReconciler:
             plan.decide().create(self._new_task(slot, node_id), f"run {self.run.number}")
         counted: Mapping[int, Phase] = {k: v for k, v in phases.items() if v is not Phase.GONE}
         is_global = self._spec.mode is ServiceMode.GLOBAL_JOB
-        run = replace(self.run, wanted=len(counted) + len(new)) if is_global else self.run
+        run = replace(self.run, desired=len(counted) + len(new)) if is_global else self.run
         # A global job with no eligible nodes waits for one.
         if busy or new or (is_global and not phases):
             return run
@@ -155,7 +155,7 @@ class _RunReconciler:
     def _new_slots(self, phases: Mapping[int, Phase]) -> dict[int, NodeId | None]:
         """Return the slots that have no task, each with its required node, or None for any node."""
         if self._spec.mode is ServiceMode.REPLICATED_JOB:
-            return {slot: None for slot in range(self.run.wanted) if slot not in phases}
+            return {slot: None for slot in range(self.run.desired) if slot not in phases}
         free = (slot for slot in itertools.count() if slot not in phases)
         node_ids = _nodes_without_slot(self.snapshot, self.run)
         return dict(zip(free, node_ids, strict=False))
@@ -186,9 +186,9 @@ class _RunReconciler:
         finished = replace(
             self.run,
             state=RunState.FAILED if failed else RunState.COMPLETE,
-            wanted=len(phases),
+            desired=len(phases),
             completed=len(phases) - len(failed),
-            ended_ns=self.snapshot.now_ns,
+            finished_at_ns=self.snapshot.now_ns,
         )
         if not failed:
             return finished
@@ -278,7 +278,7 @@ class _RunReconciler:
             return False
         if node.availability is not Availability.DRAIN:
             return True
-        deadline_ns = node.jobs_end_ns or 0
+        deadline_ns = node.jobs_end_at_ns or 0
         if self.snapshot.now_ns >= deadline_ns:
             return False
         plan.recheck(deadline_ns)

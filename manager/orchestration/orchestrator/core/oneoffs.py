@@ -62,7 +62,7 @@ def _find_failure(snapshot: Snapshot, task: Task, plan: Plan) -> str:
         return ""
     assert node is not None, task.id
     # Like a job, a run may finish on a drained node until the drain deadline.
-    if snapshot.is_draining(task) and _has_passed(snapshot, node.jobs_end_ns or 0, plan):
+    if snapshot.is_draining(task) and _has_passed(snapshot, node.jobs_end_at_ns or 0, plan):
         return f"node {node.name} was drained"
     is_waiting = task.desired_state is DesiredState.READY and task.status.state is TaskState.READY
     if is_waiting and _has_passed(snapshot, task.updated_at_ns + ATTACH_LIMIT_NS, plan):

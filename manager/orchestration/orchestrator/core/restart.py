@@ -90,12 +90,12 @@ def _backoff_ns(chain: Sequence[Task]) -> int:
     if quick_failures == len(chain):
         # Older tasks may have been deleted, but the attempt number accounts for them.
         quick_failures = max(quick_failures, old.attempt + 1)
-    first_ns, tolerated = INITIAL_BACKOFF_NS, FAILURES_BEFORE_BACKOFF
+    first_at_ns, tolerated = INITIAL_BACKOFF_NS, FAILURES_BEFORE_BACKOFF
     if old.status.state is TaskState.REJECTED:
-        first_ns, tolerated = REJECTED_BACKOFF_NS, 0
+        first_at_ns, tolerated = REJECTED_BACKOFF_NS, 0
     if quick_failures <= tolerated:
         return 0
-    return min(first_ns << min(quick_failures - tolerated - 1, 10), MAX_BACKOFF_NS)
+    return min(first_at_ns << min(quick_failures - tolerated - 1, 10), MAX_BACKOFF_NS)
 
 
 def _failed_quickly(task: Task) -> bool:

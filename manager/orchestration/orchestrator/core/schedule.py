@@ -42,12 +42,12 @@ def start_due_runs(service: Service, tasks: TasksByRun, clock_ns: int, now_ns: i
     """
     schedule, job = service.spec.schedule, service.job or JobStatus()
     if schedule is None or job.is_paused or service.is_stopped:
-        return service if job.next_ns is None else _with_job_status(service, next_ns=None)
+        return service if job.next_at_ns is None else _with_job_status(service, next_at_ns=None)
     service = replace(service, job=_adjust_for_clock(schedule, job, clock_ns))
     stuck = _stuck_runs(service, tasks, now_ns)
     for _ in range(CATCH_UP_LIMIT):
         job = service.job or JobStatus()
-        if job.next_ns is None or job.next_ns > clock_ns:
+        if job.next_at_ns is None or job.next_at_ns > clock_ns:
             break
         service = _handle_due(service, stuck, clock_ns, now_ns)
     return service
@@ -68,29 +68,29 @@ def without_old_runs(service: Service, clock_ns: int) -> Service:
         run
         for run in job.runs
         # Retain future runs so that they are not repeated after the clock is set back.
-        if run.is_active or run.number in retained or (run.planned_ns or 0) > clock_ns
+        if run.is_active or run.number in retained or (run.planned_at_ns or 0) > clock_ns
     )
     return _with_job_status(service, runs=runs, gaps=job.gaps[-limit:])
 
 
 def _adjust_for_clock(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobStatus:
     """Return the job with its next scheduled time, recalculated if the clock was set back."""
-    if job.next_ns is None:
-        return replace(job, next_ns=_next_time_after(schedule, job, clock_ns))
-    ahead = [gap for gap in job.gaps if gap.last_ns > clock_ns]
+    if job.next_at_ns is None:
+        return replace(job, next_at_ns=_next_time_after(schedule, job, clock_ns))
+    ahead = [gap for gap in job.gaps if gap.last_at_ns > clock_ns]
     if ahead and _has_full_history_since(job, ahead[0]):
-        from_ns = max(clock_ns, ahead[0].first_ns - 1)
+        from_ns = max(clock_ns, ahead[0].first_at_ns - 1)
         elapsed = [
-            replace(gap, last_ns=_last_before(schedule, gap.first_ns, clock_ns + 1))
+            replace(gap, last_at_ns=_last_before(schedule, gap.first_at_ns, clock_ns + 1))
             for gap in ahead
-            if gap.first_ns <= clock_ns
+            if gap.first_at_ns <= clock_ns
         ]
         gaps = (*(gap for gap in job.gaps if gap not in ahead), *elapsed)
-        return replace(job, next_ns=_next_time_after(schedule, job, from_ns), gaps=gaps)
+        return replace(job, next_at_ns=_next_time_after(schedule, job, from_ns), gaps=gaps)
     soon_ns = _next_time_after(schedule, job, clock_ns + DAY_NS)
-    if soon_ns is not None and soon_ns < job.next_ns:
+    if soon_ns is not None and soon_ns < job.next_at_ns:
         # The clock was ahead by a day or more. Waiting until then would stall the schedule.
-        return replace(job, next_ns=_next_time_after(schedule, job, clock_ns))
+        return replace(job, next_at_ns=_next_time_after(schedule, job, clock_ns))
     return job
 
 
@@ -134,7 +134,7 @@ def _as_failed(run: Run, tasks: Sequence[Task], now_ns: int) -> Run:
         state=RunState.FAILED,
         completed=len(done),
         exit_code=last.status.exit_code,
-        ended_ns=now_ns,
+        finished_at_ns=now_ns,
         message=f"slot {last.slot} had not completed when the next run was due: {reason}",
     )
 
@@ -146,16 +146,18 @@ def _handle_due(service: Service, stuck: Mapping[int, Run], clock_ns: int, now_n
     """
     schedule, job = service.spec.schedule, service.job or JobStatus()
     assert schedule is not None
-    assert job.next_ns is not None
-    due_ns = job.next_ns
-    first_ns = _first_within_deadline(schedule, due_ns, clock_ns)
-    if first_ns > due_ns:
-        last_ns = _last_before(schedule, due_ns, first_ns)
+    assert job.next_at_ns is not None
+    due_ns = job.next_at_ns
+    first_at_ns = _first_within_deadline(schedule, due_ns, clock_ns)
+    if first_at_ns > due_ns:
+        last_at_ns = _last_before(schedule, due_ns, first_at_ns)
         reason, message = GapReason.MISSED, "no manager started it in time"
-        if schedule.overlap is Overlap.REPLACE and first_ns <= clock_ns:
+        if schedule.overlap is Overlap.REPLACE and first_at_ns <= clock_ns:
             reason, message = GapReason.SKIPPED, "the next run was also due"
-        job = _with_gap(job, (due_ns, last_ns), reason, message)
-        return replace(service, job=replace(job, next_ns=_next_time_after(schedule, job, last_ns)))
+        job = _with_gap(job, (due_ns, last_at_ns), reason, message)
+        return replace(
+            service, job=replace(job, next_at_ns=_next_time_after(schedule, job, last_at_ns))
+        )
     if schedule.overlap is Overlap.FORBID:
         runs = tuple(stuck.get(run.number, run) if run.is_active else run for run in job.runs)
         if not any(run.is_active for run in runs):
@@ -164,11 +166,13 @@ def _handle_due(service: Service, stuck: Mapping[int, Run], clock_ns: int, now_n
     message = _skip_reason(schedule, job.active)
     if message:
         job = _with_gap(job, (due_ns, due_ns), GapReason.SKIPPED, message)
-        return replace(service, job=replace(job, next_ns=_next_time_after(schedule, job, due_ns)))
+        return replace(
+            service, job=replace(job, next_at_ns=_next_time_after(schedule, job, due_ns))
+        )
     if schedule.overlap is Overlap.REPLACE:
         service = replace_active_runs(service, now_ns)
     service = add_run(service, now_ns, due_ns)
-    return _with_job_status(service, next_ns=_next_time_after(schedule, job, due_ns))
+    return _with_job_status(service, next_at_ns=_next_time_after(schedule, job, due_ns))
 
 
 def _skip_reason(schedule: Schedule, active: tuple[Run, ...]) -> str:
@@ -206,7 +210,7 @@ def _last_before(schedule: Schedule, earlier_ns: int, end_ns: int) -> int:
 
 def _next_time_after(schedule: Schedule, job: JobStatus, after_ns: int) -> int | None:
     """Return the first scheduled time after `after_ns` that has not had a run."""
-    had_run = {run.planned_ns for run in job.runs}
+    had_run = {run.planned_at_ns for run in job.runs}
     next_at_ns = next_run_ns(schedule.cron, schedule.zone, after_ns)
     while next_at_ns in had_run and next_at_ns is not None:
         next_at_ns = next_run_ns(schedule.cron, schedule.zone, next_at_ns)
@@ -218,7 +222,7 @@ def _with_gap(job: JobStatus, times: tuple[int, int], reason: GapReason, message
 
     The last gap is extended if it has the same reason.
     """
-    first_ns, last_ns = times
+    first_at_ns, last_at_ns = times
     number = job.runs[-1].number if job.runs else 0
     last = job.gaps[-1] if job.gaps else None
     if last is not None and (last.reason, last.message, last.after_run) == (
@@ -226,8 +230,14 @@ def _with_gap(job: JobStatus, times: tuple[int, int], reason: GapReason, message
         message,
         number,
     ):
-        return replace(job, gaps=(*job.gaps[:-1], replace(last, last_ns=last_ns)))
-    gap = Gap(reason=reason, first_ns=first_ns, last_ns=last_ns, after_run=number, message=message)
+        return replace(job, gaps=(*job.gaps[:-1], replace(last, last_at_ns=last_at_ns)))
+    gap = Gap(
+        reason=reason,
+        first_at_ns=first_at_ns,
+        last_at_ns=last_at_ns,
+        after_run=number,
+        message=message,
+    )
     return replace(job, gaps=(*job.gaps, gap))
 
 

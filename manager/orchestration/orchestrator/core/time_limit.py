@@ -32,19 +32,19 @@ def end_overdue_runs(
     for run in (service.job or JobStatus()).active:
         if run.is_waiting:
             continue
-        if now_ns < run.started_ns + limit_ns:
-            plan.recheck(run.started_ns + limit_ns)
+        if now_ns < run.started_at_ns + limit_ns:
+            plan.recheck(run.started_at_ns + limit_ns)
             continue
         run_tasks = tasks.get(run.number, ())
         done = {task.slot for task in run_tasks if task.status.state is TaskState.COMPLETE}
-        if done and len(done) >= run.wanted:
+        if done and len(done) >= run.desired:
             continue
         timed_out = replace(
             run,
             state=RunState.FAILED,
             is_timed_out=True,
             completed=len(done),
-            ended_ns=now_ns,
+            finished_at_ns=now_ns,
             message=f"exceeded its time limit of {duration_text(limit_ns)}",
         )
         service = with_run(service, timed_out)

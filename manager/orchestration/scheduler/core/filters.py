@@ -19,8 +19,6 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-import msgspec
-
 from skep.domain.base import NodeId, ServiceId, Struct
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, is_supported
@@ -72,7 +70,7 @@ class TaskRequirements(Struct, frozen=True):
     task: Task
     spec: TaskSpec
     host_ports: tuple[HostPort, ...] = ()
-    awaits_port: bool = msgspec.field(default=False, name="lacks_port")
+    awaits_port: bool = False
     """Whether a host-mode port has not been allocated yet."""
     is_encrypted: bool = False
     volumes: tuple[VolumeUse, ...] = ()

@@ -13,7 +13,7 @@ from skep.api.methods import METHODS
 from skep.domain.address import peer_host
 from skep.domain.base import replace
 from skep.domain.identity import FORWARDED, Caller
-from skep.domain.rows.users import AuditEntry, ListAuditRequest, ListAuditResponse
+from skep.domain.rows.users import AuditEntry, ListAuditEntriesRequest, ListAuditEntriesResponse
 from skep.errors import CallError, Code, Rejected
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -87,7 +87,9 @@ def write_entries(
         tx.remove(AuditEntry, row.id)
 
 
-def list_entries(view: View, request: ListAuditRequest, version: int) -> ListAuditResponse:
+def list_entries(
+    view: View, request: ListAuditEntriesRequest, version: int
+) -> ListAuditEntriesResponse:
     """Return the audit entries that match a request."""
     entries: Sequence[AuditEntry] = [
         row for row in view.all(AuditEntry) if row.version > request.after
@@ -95,4 +97,4 @@ def list_entries(view: View, request: ListAuditRequest, version: int) -> ListAud
     entries = sorted(entries, key=lambda row: row.version)
     if request.limit > 0:
         entries = entries[-request.limit :]
-    return ListAuditResponse(entries=tuple(entries), version=version)
+    return ListAuditEntriesResponse(entries=tuple(entries), version=version)

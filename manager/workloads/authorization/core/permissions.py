@@ -20,7 +20,7 @@ from skep.domain.rows.objects import (
     IdempotencyRecord,
     Network,
     Object,
-    ProcessUse,
+    ProcessPolicy,
     Revision,
     Secret,
     Service,
@@ -140,7 +140,7 @@ def check_processes(tx: Transaction) -> None:
 
     Existing services are allowed as long as their tasks do not change.
     """
-    if process_use(tx) is not ProcessUse.OFF:
+    if process_use(tx) is not ProcessPolicy.OFF:
         return
     for before, after in tx.rows():
         if not isinstance(after, Service) or after.spec.task.engine != PROCESS:

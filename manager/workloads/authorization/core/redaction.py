@@ -125,7 +125,7 @@ class Redactor:
                 # Problems are grouped by text, so even their number would leak information.
                 message = replace(message, problems=(Problem(text=HIDDEN),))
             case Annotation() if message.service and not self._is_own_mark(message):
-                return replace(message, text=message.what)
+                return replace(message, text=message.kind)
         changes: dict[str, Any] = {}
         for name in message.__struct_fields__:
             value = getattr(message, name)

@@ -73,7 +73,7 @@ STACK_LIST_LIMITS: Mapping[str, int | str] = {
     "networks": "the object quota limits it",
     "networks.*": _VALIDATED,
     "preview_allow": _VALIDATED,
-    "replicas_kept": 5_000,
+    "preserve_replicas": 5_000,
     "omitted": 5_000,
     "created_paths": 5_000,
     "local_paths": _VALIDATED,

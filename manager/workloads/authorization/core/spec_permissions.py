@@ -19,7 +19,7 @@ from skep.domain.rows.objects import (
     Config,
     Network,
     Object,
-    ProcessUse,
+    ProcessPolicy,
     Service,
     Volume,
 )
@@ -106,15 +106,15 @@ def find_admin_option(view: View, service_id: str, task_revision: int) -> str:
     return next((description for field, description in options if field.startswith("task.")), "")
 
 
-def process_use(view: View) -> ProcessUse:
+def process_use(view: View) -> ProcessPolicy:
     """Return who may run processes without a container in this cluster."""
-    return next((row.processes for row in view.all(Cluster)), ProcessUse.DEPLOYERS)
+    return next((row.processes for row in view.all(Cluster)), ProcessPolicy.DEPLOYERS)
 
 
 def _admin_options(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yield the field path and description of each admin-only option in a spec."""
     yield from iter_admin_only_settings(spec)
-    if spec.task.engine == PROCESS and process_use(view) is not ProcessUse.DEPLOYERS:
+    if spec.task.engine == PROCESS and process_use(view) is not ProcessPolicy.DEPLOYERS:
         yield "task.engine", "a process without a container"
     yield from _find_unsafe_targets(spec)
 

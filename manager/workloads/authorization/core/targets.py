@@ -280,7 +280,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "ResumeCluster": _cluster,
         "EnableStorage": _cluster,
     },
-    "skep.v1.People": {
+    "skep.v1.Users": {
         "CreateUser": _cluster,
         "RotateUser": _cluster,
         "SetQuota": _cluster,

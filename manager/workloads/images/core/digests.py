@@ -160,7 +160,7 @@ def apply_pins(
 
 
 def _restores_revision(view: View, request: DeployStackRequest) -> bool:
-    stack = view.named(Stack, request.spec.name) if request.is_rollback else None
+    stack = view.named(Stack, request.spec.name) if request.rollback else None
     return stack is not None and any(row.spec == request.spec for row in revisions_of(view, stack))
 
 

@@ -38,9 +38,9 @@ def pulled_sources(view: View, digest: str, reader: str) -> PulledSources:
     ]
     return PulledSources(
         first=tuple(address for node in ancestors if (address := address_of(node))),
-        others=tuple(address for node in fallbacks if (address := address_of(node))),
-        is_keeper=position < REPLICA_COUNT,
-        are_others=any(can_store_images(node) and node.id != reader for node in view.all(Node)),
+        fallbacks=tuple(address for node in fallbacks if (address := address_of(node))),
+        is_cache_node=position < REPLICA_COUNT,
+        has_fallbacks=any(can_store_images(node) and node.id != reader for node in view.all(Node)),
     )
 
 

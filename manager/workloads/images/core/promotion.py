@@ -42,7 +42,7 @@ def promote(tx: Transaction, request: DeployStackRequest, user: User | None) -> 
     """
     promotion = request.promotion
     assert promotion is not None, request.spec.name
-    if request.keep_images or request.is_rollback or promotion.source == request.spec.name:
+    if request.keep_images or request.rollback or promotion.source == request.spec.name:
         raise invalid_field("promotion", "a promotion must take its images from another stack")
     source, target = tx.named(Stack, promotion.source), tx.named(Stack, request.spec.name)
     if source is None:

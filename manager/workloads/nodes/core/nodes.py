@@ -73,12 +73,12 @@ def with_availability(
     return replace(
         node,
         availability=availability,
-        jobs_end_ns=jobs_end_ns(node, availability, job_deadline_ns, now_ns),
+        jobs_end_at_ns=jobs_end_at_ns(node, availability, job_deadline_ns, now_ns),
         ignores_budget=node.ignores_budget and availability is Availability.DRAIN,
     )
 
 
-def jobs_end_ns(
+def jobs_end_at_ns(
     node: Node, availability: Availability, deadline_ns: int | None, now_ns: int
 ) -> int | None:
     """Return the deadline for job tasks on a drained node, or None if the node is not drained."""
@@ -93,7 +93,7 @@ def jobs_end_ns(
             )
         return None
     if deadline_ns is None and node.availability is Availability.DRAIN:
-        return node.jobs_end_ns
+        return node.jobs_end_at_ns
     return min(now_ns + (JOB_DEADLINE_NS if deadline_ns is None else deadline_ns), MAX_TIME_NS)
 
 

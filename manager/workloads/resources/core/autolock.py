@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from skep.domain.messages.autolock import AutolockSet, SetAutolockRequest, UnlockKeyView
+from skep.domain.messages.autolock import SetAutolockRequest, SetAutolockResponse, UnlockKeyView
 from skep.domain.rows.objects import UnlockKey
 from skep.errors import Rejected
 from skep.manager.database.store.core.tables import View
@@ -15,7 +15,7 @@ ROW_ID = "unlock-key"
 
 def set_autolock(
     tx: Transaction, request: SetAutolockRequest, new_key: Callable[[], str]
-) -> AutolockSet:
+) -> SetAutolockResponse:
     """Enable or disable autolock, or rotate the unlock key.
 
     Raises:
@@ -23,16 +23,16 @@ def set_autolock(
     """
     row = tx.get(UnlockKey, ROW_ID)
     is_on = row is not None and bool(row.key)
-    if request.rotate and not (is_on and request.is_on):
+    if request.rotate and not (is_on and request.enabled):
         raise Rejected(
             "cannot rotate the unlock key because autolock is off; enable it with: skep cluster "
             "autolock on",
-            field="is_rotated",
+            field="rotate",
         )
-    if request.is_on != is_on or request.rotate:
-        new = UnlockKey(id=ROW_ID, key=new_key() if request.is_on else "")
+    if request.enabled != is_on or request.rotate:
+        new = UnlockKey(id=ROW_ID, key=new_key() if request.enabled else "")
         (tx.create if row is None else tx.update)(new)
-    return AutolockSet()
+    return SetAutolockResponse()
 
 
 def unlock_key(view: View) -> UnlockKeyView:

@@ -59,7 +59,7 @@ def create_config(tx: Transaction, request: CreateConfigRequest, new_id: NewId) 
     check_config(request.spec)
     row = _create_file(tx, Config, request, new_id)
     # No service can be using a new config yet.
-    return config_view(tx, row) if request.is_versioned else ConfigView(config=without_data(row))
+    return config_view(tx, row) if request.versioned else ConfigView(config=without_data(row))
 
 
 def create_secret(tx: Transaction, request: CreateSecretRequest, new_id: NewId) -> SecretView:
@@ -73,7 +73,7 @@ def create_secret(tx: Transaction, request: CreateSecretRequest, new_id: NewId) 
     """
     check_secret(request.spec)
     row = _create_file(tx, Secret, request, new_id)
-    return secret_view(tx, row) if request.is_versioned else to_secret_view(row)
+    return secret_view(tx, row) if request.versioned else to_secret_view(row)
 
 
 def remove_config(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
@@ -307,9 +307,9 @@ def _create_file(
     new_id: NewId,
 ) -> F:
     name = request.spec.name
-    if request.stack or request.is_versioned:
+    if request.stack or request.versioned:
         check_stack_name(request.stack, "stack")
-    if request.is_versioned:
+    if request.versioned:
         existing = _reuse_identical(tx, kind, request)
         if existing is not None:
             return existing
@@ -326,7 +326,7 @@ def _create_file(
         name=name,
         spec=replace(request.spec, name=name),
         stack=request.stack,
-        family=request.spec.name if request.is_versioned else "",
+        family=request.spec.name if request.versioned else "",
     )
     tx.create(row)
     return row

@@ -82,7 +82,7 @@ def update_network(tx: Transaction, request: UpdateNetworkRequest) -> Network:
     if len(subnets) > SUBNETS_LIMIT:
         reason = f"a network can have at most {SUBNETS_LIMIT} subnets; add a larger subnet instead"
         raise _field_error("subnets_added", reason)
-    changed = replace(network, more_subnets=(*network.more_subnets, *request.subnets_added))
+    changed = replace(network, extra_subnets=(*network.extra_subnets, *request.subnets_added))
     tx.update(changed)
     for service in tx.all(Service):
         if any(use.network == network.name for use in service.spec.task.networks):

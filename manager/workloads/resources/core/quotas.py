@@ -154,7 +154,7 @@ def count_of(view: View, row: Object | None) -> Count:
             if not row.spec.mode.is_counted:
                 return Count(tasks_per_node=times, objects=1)
             runs = () if row.job is None else row.job.active
-            in_runs = sum(run.wanted for run in runs if not run.is_waiting)
+            in_runs = sum(run.desired for run in runs if not run.is_waiting)
             # A sleeping service keeps its quota, for waking and for watching its queue.
             replicas = max(row.spec.replicas, int(row.spec.can_sleep))
             tasks = max(replicas * times, in_runs, _replicas_after_rollback(view, row))
@@ -298,7 +298,7 @@ def _check_subnets(tx: Transaction, user: User) -> None:
         after.id: after
         for before, after in tx.rows()
         if isinstance(after, Network)
-        and (not isinstance(before, Network) or before.more_subnets != after.more_subnets)
+        and (not isinstance(before, Network) or before.extra_subnets != after.extra_subnets)
     }
     owned = (row for row in tx.all(Network) if row.owner == user.id or row.id in changed)
     if (

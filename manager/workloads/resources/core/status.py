@@ -430,12 +430,12 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
     run = service.latest_run
     active = {run.number for run in job.active}
     completed, given_up = _counts(run, tasks)
-    is_finished = run is not None and run.completed == run.wanted and not run.is_active
+    is_finished = run is not None and run.completed == run.desired and not run.is_active
     if run is None and job.runs:
         # A rollback has restored a spec without a run.
         is_finished = True
     if service.spec.schedule is not None:
-        is_finished = job.is_paused or service.is_stopped or job.next_ns is not None
+        is_finished = job.is_paused or service.is_stopped or job.next_at_ns is not None
     waiting = _waiting_for_capacity(run, tasks)
     missing = _group_errors_by_node(
         (view.get(Node, task.pinned_node_id or ""), task) for task in waiting
@@ -472,7 +472,7 @@ def _counts(run: Run | None, tasks: tuple[Task, ...]) -> tuple[int, int]:
     if run is None:
         return 0, 0
     if not run.is_active:
-        return run.completed, run.wanted - run.completed
+        return run.completed, run.desired - run.completed
     run_tasks = [task for task in tasks if task.run == run.number]
     done = {task.slot for task in run_tasks if task.status.state is TaskState.COMPLETE}
     live = {task.slot for task in run_tasks if task.is_wanted}
@@ -487,7 +487,7 @@ def _desired(service: Service, run: Run | None, completed: int) -> int:
     """
     if service.spec.mode is ServiceMode.REPLICATED_JOB:
         return min(service.spec.max_concurrent or service.spec.replicas, service.spec.replicas)
-    return run.wanted - completed if run is not None and run.is_active else 0
+    return run.desired - completed if run is not None and run.is_active else 0
 
 
 def _job_problems(run: Run | None, tasks: tuple[Task, ...]) -> tuple[Problem, ...]:

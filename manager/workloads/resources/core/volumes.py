@@ -323,7 +323,7 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
     node = find(tx, Node, request.node) if request.node else None
     if reason := locked_reason(row):
         raise failed_precondition(reason)
-    if request.accepts_partial and row.partly_restored_on:
+    if request.accept_partial and row.partly_restored_on:
         return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
     if reason := unusable_reason(row):
         raise failed_precondition(reason)

@@ -53,7 +53,7 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
             name=name,
             services=tuple(row.spec for row in services),
             networks=tuple(row.spec for row in networks),
-            replicas_kept=tuple(row.name for row in services),
+            preserve_replicas=tuple(row.name for row in services),
         )
         stack = Stack(id=StackId(new_id()), name=name, spec=spec)
         tx.create(stack)
@@ -158,10 +158,10 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
     if is_same or (stack.update is not None and stack.update.state.is_active):
         return
     services = [item for item in stack.spec.services if item.name != name]
-    replicas_kept = tuple(item for item in stack.spec.replicas_kept if item != name)
+    preserve_replicas = tuple(item for item in stack.spec.preserve_replicas if item != name)
     if spec is not None:
         services.append(spec)
-        replicas_kept += (name,)
+        preserve_replicas += (name,)
     network_names = {item.name for item in stack.spec.networks}
     networks = (row.spec for row in tx.all(Network) if row.stack_id == stack.id)
     new_spec = replace(
@@ -171,7 +171,7 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
             *stack.spec.networks,
             *(item for item in networks if item.name not in network_names),
         ),
-        replicas_kept=replicas_kept,
+        preserve_replicas=preserve_replicas,
     )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     if current is not None and _is_open(tx, current, name):

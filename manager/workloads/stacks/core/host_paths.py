@@ -13,7 +13,7 @@ from skep.domain.colocation import colocated_with
 from skep.domain.filesystems import is_network_path
 from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses, uses_subpath
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.paths import PathState
+from skep.domain.messages.paths import HostPathState
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
@@ -45,7 +45,7 @@ class HostPathChecker:
     def __init__(self, tx: Transaction, request: DeployStackRequest, survey: PathSurvey) -> None:
         self._tx = tx
         self._survey = survey
-        self._is_rollback = request.is_rollback
+        self._is_rollback = request.rollback
         self.in_place = find_in_place(tx, request, survey)
         self._copies = describe_copies(tx, request, survey)
         self._requested = {normalize_path(path) for path in request.spec.created_paths}
@@ -129,7 +129,7 @@ class HostPathChecker:
         if decision.is_uncertain and was_used:
             return PathDecision(is_uncertain=True)
         if decision.nodes and earlier is not None and not facts.home:
-            unknown = facts.where(PathState.UNKNOWN).intersection(earlier.nodes)
+            unknown = facts.where(HostPathState.UNKNOWN).intersection(earlier.nodes)
             return PathDecision(decision.nodes | unknown, note=decision.note)
         return decision
 
@@ -161,9 +161,9 @@ class HostPathChecker:
             statuses = {node: self._survey.status(node, use.path) for node in cluster}
             states = {node: status.state for node, status in statuses.items()}
             for node in self._nodes_that_used(spec.name, use) if use.is_data else ():
-                if states.get(node) is PathState.MISSING:
-                    states[node] = PathState.VANISHED
-            copies = {s.identity for s in statuses.values() if s.state is PathState.CONTENT}
+                if states.get(node) is HostPathState.MISSING:
+                    states[node] = HostPathState.VANISHED
+            copies = {s.identity for s in statuses.values() if s.state is HostPathState.CONTENT}
             is_requested = use.path in self._requested or (
                 use.mount is not None and use.mount.creates_host_path
             )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId, lookup
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.paths import PathState
+from skep.domain.messages.paths import HostPathState
 from skep.domain.project import display
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Node, has_engine
 from skep.domain.spec.service import DOCKER
@@ -44,12 +44,12 @@ def find_in_place(
         same = {
             id_: status for id_, status in statuses.items() if status.identity == local.identity
         }
-        if any(status.state is PathState.CONTENT for status in same.values()):
+        if any(status.state is HostPathState.CONTENT for status in same.values()):
             homes[mount.source] = frozenset(same)
         for node in () if same else nodes:
             boot_id = lookup(node.description.attributes, BOOT_ATTRIBUTE)
             is_client = boot_id == local.identity.partition(":")[0]
-            if is_client and statuses[node.id].state is PathState.UNKNOWN:
+            if is_client and statuses[node.id].state is HostPathState.UNKNOWN:
                 raise failed_precondition(
                     f"{display(local.path)} may hold data on node {node.name}, which did not "
                     "report on it; make sure that the node is ready, and try again"

@@ -47,7 +47,9 @@ def _has_run(view: View, service: Service, since_ns: int, *, is_changed: bool) -
     """Return whether a service is an unscheduled job or a one-shot service that has run."""
     spec = service.spec
     if service.job is not None:
-        return spec.schedule is None and any(run.started_ns >= since_ns for run in service.job.runs)
+        return spec.schedule is None and any(
+            run.started_at_ns >= since_ns for run in service.job.runs
+        )
     is_restarted = spec.task.restart.condition is RestartCondition.ANY
     if is_restarted and not spec.may_complete:
         return False

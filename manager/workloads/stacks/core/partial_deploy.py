@@ -28,7 +28,7 @@ def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
         return part
     stack = view.named(Stack, part.name)
     is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
-    if request.prune or request.is_rollback or is_preview:
+    if request.prune or request.rollback or is_preview:
         raise failed_precondition(
             "pruning, rollbacks and previews apply to the whole stack; do not select services"
         )

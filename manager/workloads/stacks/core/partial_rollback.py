@@ -283,15 +283,17 @@ def _merge_specs(
     stack = view.named(Stack, base.name)
     rows = (view.named(Network, name) for name in missing)
     networks = (row.spec for row in rows if row and stack and row.stack_id == stack.id)
-    replicas_kept = [name for name in base.replicas_kept if name in restored.keys() - retained]
-    replicas_kept += [name for name in failed.replicas_kept if name in retained]
+    preserve_replicas = [
+        name for name in base.preserve_replicas if name in restored.keys() - retained
+    ]
+    preserve_replicas += [name for name in failed.preserve_replicas if name in retained]
     dependencies = [edge for edge in base.dependencies if edge.service not in retained]
     dependencies += [edge for edge in failed.dependencies if edge.service in retained]
     return replace(
         base,
         services=tuple(services.values()),
         networks=(*base.networks, *networks),
-        replicas_kept=tuple(replicas_kept),
+        preserve_replicas=tuple(preserve_replicas),
         dependencies=_valid_dependencies(dependencies, services.keys()),
     )
 

@@ -12,14 +12,14 @@ from collections.abc import Iterable
 
 from skep.domain.base import NodeId
 from skep.domain.hostpaths import find_path_uses
-from skep.domain.messages.paths import PathState
+from skep.domain.messages.paths import HostPathState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import normalize_path
 from skep.manager.workloads.stacks.core.path_rules import PathDecision, PathFacts
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 
-_NO_DATA = (PathState.MISSING, PathState.EMPTY)
+_NO_DATA = (HostPathState.MISSING, HostPathState.EMPTY)
 
 
 def check_creation(
@@ -34,7 +34,7 @@ def check_creation(
     `old` is the service's spec before the deploy, or None if the service is new.
     """
     use = facts.use
-    if not use.is_writable or use.mount is None or not facts.where(PathState.MISSING):
+    if not use.is_writable or use.mount is None or not facts.where(HostPathState.MISSING):
         return decision
     kept = {item.path for item in find_path_uses(facts.spec)}
     former: dict[str, set[NodeId]] = {}
@@ -58,7 +58,7 @@ def check_creation(
                 f"{facts.names(known)}; mount {path} instead, move its files, or create {use.path} "
                 "to start without them"
             )
-    missing = facts.where(PathState.MISSING)
+    missing = facts.where(HostPathState.MISSING)
     if old is None and (used := [node for node in missing if node in former.get(use.path, ())]):
         # The earlier task may never have started, so this cannot be an error.
         note = (

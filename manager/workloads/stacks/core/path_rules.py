@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from skep.domain.base import NodeId
 from skep.domain.colocation import must_spread
 from skep.domain.hostpaths import PathUse, can_be_directory
-from skep.domain.messages.paths import PathState
+from skep.domain.messages.paths import HostPathState
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.workloads.stacks.core.path_survey import can_probe
@@ -43,7 +43,7 @@ class PathFacts:
     spec: ServiceSpec
     use: PathUse
     cluster: Mapping[NodeId, Node]
-    states: Mapping[NodeId, PathState]
+    states: Mapping[NodeId, HostPathState]
     """The path's state on every node in the cluster."""
     eligible: Nodes
     """The nodes that meet the service's constraints."""
@@ -57,7 +57,7 @@ class PathFacts:
     home: Nodes = frozenset()
     """For a project directory that is used in place, the nodes that it is on."""
 
-    def where(self, *states: PathState) -> Nodes:
+    def where(self, *states: HostPathState) -> Nodes:
         """Return the eligible nodes on which the path has one of these states."""
         return frozenset(node for node in self.eligible if self.states[node] in states)
 
@@ -95,8 +95,8 @@ def decide(facts: PathFacts) -> PathDecision:
     path, required = facts.use.path, facts.required
     if not any(can_probe(facts.cluster[node]) for node in required or facts.eligible):
         return PathDecision(is_uncertain=True)
-    vanished = facts.where(PathState.VANISHED) & (required or facts.home or facts.eligible)
-    has_alternative = facts.where(PathState.CONTENT) and not (facts.is_per_node or facts.home)
+    vanished = facts.where(HostPathState.VANISHED) & (required or facts.home or facts.eligible)
+    has_alternative = facts.where(HostPathState.CONTENT) and not (facts.is_per_node or facts.home)
     if vanished and (required or not has_alternative):
         return PathDecision(
             problem=f"{path} has disappeared from {facts.names(vanished)}; mount or restore it, "
@@ -105,7 +105,7 @@ def decide(facts: PathFacts) -> PathDecision:
     if facts.home:
         return _use_in_place(facts)
     if facts.is_per_node and facts.can_create:
-        missing = facts.where(PathState.MISSING)
+        missing = facts.where(HostPathState.MISSING)
         note = f"{path} will be created as needed on {facts.names(missing)}" if missing else ""
         return PathDecision(may_create=True, note=note)
     return _check_required(facts) if required else _choose_nodes(facts)
@@ -120,7 +120,7 @@ def _use_in_place(facts: PathFacts) -> PathDecision:
     elif must_spread(facts.spec) and facts.eligible - facts.home:
         reason = "the service's replicas must run on several nodes"
     else:
-        is_missing = bool(facts.where(PathState.MISSING) & facts.home)
+        is_missing = bool(facts.where(HostPathState.MISSING) & facts.home)
         if is_missing and not (facts.has_writer and can_be_directory(path)):
             return _missing(facts, home)
         note = f"{path} is used in place, so the service runs on {home}"
@@ -133,18 +133,18 @@ def _use_in_place(facts: PathFacts) -> PathDecision:
 
 def _check_required(facts: PathFacts) -> PathDecision:
     """Decide for a service whose nodes are already determined."""
-    path, content = facts.use.path, facts.where(PathState.CONTENT)
-    missing = facts.where(PathState.MISSING) & facts.required
+    path, content = facts.use.path, facts.where(HostPathState.CONTENT)
+    missing = facts.where(HostPathState.MISSING) & facts.required
     if not missing:
         nodes = _best_nodes(facts) | facts.required
         is_restricted = facts.spec.mode.is_counted and nodes != facts.eligible
         return PathDecision(
             nodes if is_restricted else frozenset(),
-            is_uncertain=bool(facts.where(PathState.UNKNOWN) & facts.required),
+            is_uncertain=bool(facts.where(HostPathState.UNKNOWN) & facts.required),
         )
     if facts.can_create and not (content and facts.use.is_data):
         return _create(facts, facts.names(missing))
-    if not facts.where(PathState.CONTENT, PathState.EMPTY):
+    if not facts.where(HostPathState.CONTENT, HostPathState.EMPTY):
         return _missing(facts, facts.names(missing))
     reason, remedy = "this global service runs", "constrain the service to the nodes that have it"
     if facts.spec.mode.is_counted:
@@ -157,7 +157,7 @@ def _check_required(facts: PathFacts) -> PathDecision:
 
 def _choose_nodes(facts: PathFacts) -> PathDecision:
     """Decide for a service that may still run on any eligible node."""
-    path, best, unknown = facts.use.path, _best_nodes(facts), facts.where(PathState.UNKNOWN)
+    path, best, unknown = facts.use.path, _best_nodes(facts), facts.where(HostPathState.UNKNOWN)
     if best and all(map(facts.is_drained, best)):
         return PathDecision(
             problem=f"{path} exists only on drained {facts.names(best)}; set its availability to "
@@ -168,13 +168,13 @@ def _choose_nodes(facts: PathFacts) -> PathDecision:
         is_restricted = best | unknown != facts.eligible
         is_restricted |= bool(unknown) and facts.use.is_writable
         note = f"runs on {facts.names(best)}, where {path} exists" if is_restricted else ""
-        has_copies = facts.has_copies and len(facts.where(PathState.CONTENT)) > 1
+        has_copies = facts.has_copies and len(facts.where(HostPathState.CONTENT)) > 1
         if has_copies and facts.use.is_writable and not facts.is_per_node:
             note = (
                 f"warning: {path} has separate files on {facts.names(best)}, and any of them may "
                 "be used; add a placement constraint to choose"
             )
-        elif unknown and facts.use.is_writable and not facts.where(PathState.CONTENT):
+        elif unknown and facts.use.is_writable and not facts.where(HostPathState.CONTENT):
             note = (
                 f"warning: runs on {facts.names(best)}, where {path} is empty; it may have files "
                 f"on {facts.names(unknown)}, which did not report"
@@ -189,14 +189,14 @@ def _choose_nodes(facts: PathFacts) -> PathDecision:
 
 def _best_nodes(facts: PathFacts) -> Nodes:
     """Return the nodes that have the path, preferring files over an empty directory."""
-    existing = facts.where(PathState.CONTENT, PathState.EMPTY)
-    return existing if facts.is_per_node else facts.where(PathState.CONTENT) or existing
+    existing = facts.where(HostPathState.CONTENT, HostPathState.EMPTY)
+    return existing if facts.is_per_node else facts.where(HostPathState.CONTENT) or existing
 
 
 def _create(facts: PathFacts, where: str) -> PathDecision:
     path = facts.use.path
     note = f"{path} will be created on {where}"
-    elsewhere = [node for node, state in facts.states.items() if state is PathState.CONTENT]
+    elsewhere = [node for node, state in facts.states.items() if state is HostPathState.CONTENT]
     if elsewhere and facts.use.is_data:
         note = (
             f"warning: {note}, without the files on {facts.names(elsewhere)}, where the service "

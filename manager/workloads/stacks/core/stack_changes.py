@@ -57,7 +57,7 @@ def apply_change(
         return ""
     spec = specs[change.name]
     if service is not None:
-        spec = with_preserved_fields(spec, service.spec, stack.spec.replicas_kept)
+        spec = with_preserved_fields(spec, service.spec, stack.spec.preserve_replicas)
     elif any(existing.name == spec.name for existing in tx.all(Service)):
         return "a service with this name already exists outside this stack; choose another name"
     hand_over_ports(tx, spec, stack.update.removed if stack.update is not None else ())

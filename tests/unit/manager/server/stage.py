@@ -32,7 +32,7 @@ from tests.support.identities import Identities
 
 DEADLINE_S = 60.0
 GET = "skep.v1.Control/GetCluster"
-USERS_SERVICE = "skep.v1.People"
+USERS_SERVICE = "skep.v1.Users"
 
 
 def free_addresses(count: int) -> list[str]:

@@ -22,11 +22,11 @@ from skep.domain.messages.control import (
     RemoveRequest,
     WatchRequest,
 )
-from skep.domain.messages.managers import BackupPart, BackupRequest
+from skep.domain.messages.managers import BackupChunk, BackupClusterRequest
 from skep.domain.rows.authority import Revocation, identity_id
 from skep.domain.rows.users import (
-    ListAuditRequest,
-    ListAuditResponse,
+    ListAuditEntriesRequest,
+    ListAuditEntriesResponse,
     RenewUserRequest,
     RotateUserRequest,
     UserCertificate,
@@ -81,7 +81,11 @@ def test_access_of_each_kind_of_caller(tmp_path: Path) -> None:
                 (None, unavailable, unavailable),
                 (forged, unavailable, unavailable),
                 (other_ca.credentials(Role.MANAGER, "n1"), unavailable, unavailable),
-                (identities.credentials(Role.ADMIN, "late", life_s=-5), unavailable, unavailable),
+                (
+                    identities.credentials(Role.ADMIN, "late", lifetime_s=-5),
+                    unavailable,
+                    unavailable,
+                ),
                 (w1, "GetCluster is restricted to", "CreateService is restricted to"),
                 (
                     identities.credentials(Role.WORKER, "w2"),
@@ -125,13 +129,13 @@ def test_cluster_and_backup_report_release(tmp_path: Path) -> None:
             response = await stage.call(stage.admin, GET, GetClusterRequest())
             assert codec.decode(GetClusterResponse, response).release == "7.8"
             channel = GrpcTransport((), stage.admin).channel(stage.control)
-            stream = await channel.open("skep.v1.Control/Backup", deadline_s=DEADLINE_S)
-            await stream.send(codec.encode(BackupRequest()))
+            stream = await channel.open("skep.v1.Control/BackupCluster", deadline_s=DEADLINE_S)
+            await stream.send(codec.encode(BackupClusterRequest()))
             first = await stream.receive()
             await stream.close()
             await channel.close()
             assert first is not None
-            head = codec.decode(BackupPart, first).head
+            head = codec.decode(BackupChunk, first).head
             assert head is not None
             assert head.release == "7.8"
 
@@ -224,8 +228,10 @@ async def _read_audit_log(stage: Stage) -> tuple[list[str], str]:
     """
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            data = await stage.call(stage.admin, f"{USERS_SERVICE}/ListAudit", ListAuditRequest())
-            entries = codec.decode(ListAuditResponse, data).entries
+            data = await stage.call(
+                stage.admin, f"{USERS_SERVICE}/ListAuditEntries", ListAuditEntriesRequest()
+            )
+            entries = codec.decode(ListAuditEntriesResponse, data).entries
             texts = {
                 entry: f"{entry.caller}: {entry.call.rpartition('/')[2]} {entry.subject} "
                 f"from {entry.address}"
@@ -259,7 +265,7 @@ def test_removed_manager_cannot_open_raft_link(tmp_path: Path) -> None:
             refused = await handshake(identities.credentials(Role.MANAGER, "n9"))
             assert isinstance(refused, Refused)
             assert "it was demoted" in refused.why
-            expired = await handshake(identities.credentials(Role.MANAGER, "n8", life_s=-5))
+            expired = await handshake(identities.credentials(Role.MANAGER, "n8", lifetime_s=-5))
             assert isinstance(expired, Refused)
             assert "has expired" in expired.why
             ghost = await handshake(identities.credentials(Role.MANAGER, "ghost"))
@@ -307,7 +313,7 @@ def test_calls_forwarded_on_raft_port_use_permissions_of_original_caller(
             ghost = identities.credentials(Role.MANAGER, "ghost")
             with pytest.raises(CallError, match="manager ghost not found"):
                 await forward(ghost, stage.admin)
-            expired = await stage.record(identities.credentials(Role.MANAGER, "n8", life_s=-5))
+            expired = await stage.record(identities.credentials(Role.MANAGER, "n8", lifetime_s=-5))
             with pytest.raises(CallError, match="has expired"):
                 await forward(expired, stage.admin)
 

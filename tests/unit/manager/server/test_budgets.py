@@ -198,7 +198,7 @@ def test_the_time_limit_applies_to_new_specs_only(tmp_path: Path) -> None:
             await stage.call(stage.admin, deploy, deployment("2"))
             (stored,) = tables.all(Stack)
             await stage.call(stage.admin, deploy, deployment("3", replicas=2))
-            rollback = replace(deployment("4", replicas=3), is_rollback=True)
+            rollback = replace(deployment("4", replicas=3), rollback=True)
             assert "too much time" in await stage.try_call(dora, deploy, rollback)
             await stage.call(dora, deploy, replace(rollback, spec=stored.spec))
             (service,) = tables.all(Service)

@@ -48,9 +48,9 @@ from skep.domain.messages.files import (
     RenewVolumeRequest,
     SetRegistryRequest,
 )
-from skep.domain.messages.history import GetHistoryRequest, HistoryOf
+from skep.domain.messages.history import GetHistoryRequest, HistoryScope
 from skep.domain.messages.images import PushRequest
-from skep.domain.messages.logs import LogsRequest
+from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.restores import (
@@ -58,7 +58,7 @@ from skep.domain.messages.restores import (
     RecoverServiceRequest,
     RestoreBackupRequest,
 )
-from skep.domain.messages.tables import ShowRequest
+from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import LostVolume, Service, Volume
@@ -82,7 +82,7 @@ from tests.unit.manager.server.stage import DEADLINE_S, Stage, running_manager
 
 CONTROL = "skep.v1.Control/"
 # Calls that affect only the caller, or that carry other calls.
-EXEMPT = {f"{CONTROL}Calls", "skep.v1.People/CreatePageLink", "skep.v1.People/RenewUser"}
+EXEMPT = {f"{CONTROL}StreamCalls", "skep.v1.Users/CreateLoginLink", "skep.v1.Users/RenewUser"}
 MARKER = b"only the bank knows"
 RUN = RunSpec(command=("true",), user="nobody")
 WEB = ServiceSpec(name="bank_web", task=TaskSpec(run=RUN))
@@ -196,13 +196,15 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "StartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RestartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RenewVolume": RenewVolumeRequest(request_id="", ref="bank_data"),
-                "Logs": LogsRequest(services=("bank_web",)),
+                "ReadLogs": ReadLogsRequest(services=("bank_web",)),
             }.items()
         },
         "skep.v1.Execution/Exec": ExecMessage(
             request=ExecRequest(task=task, spec=ExecSpec(argv=("id",)))
         ),
-        "skep.v1.Execution/Observe": ExecMessage(job=TaskJob(task=task, action=TaskAction.USAGE)),
+        "skep.v1.Execution/ObserveTask": ExecMessage(
+            job=TaskJob(task=task, action=TaskAction.USAGE)
+        ),
         "skep.v1.Execution/Copy": ExecMessage(
             job=TaskJob(task=task, action=TaskAction.WRITE, path="/")
         ),
@@ -213,7 +215,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
             job=TaskJob(task=task, action=TaskAction.CONNECT, port=80)
         ),
         "skep.v1.Execution/Push": ExecMessage(push=PushRequest(name="bank/web")),
-        "skep.v1.Execution/Volume": ExecMessage(
+        "skep.v1.Execution/AccessVolume": ExecMessage(
             volume=VolumeRequest(volume="bank_data", action=VolumeAction.BACKUP)
         ),
     }
@@ -307,12 +309,12 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
                 fields: dict[str, Any] = {"ref": ref} if kind is GetRequest else {}
                 if kind is ListRevisionsRequest:
                     fields = {"service": "bank_web"}
-                if kind is ShowRequest:
+                if kind is GetTableRequest:
                     fields = {"command": "service.inspect", "refs": ("bank_web",)}
                 if kind is ListStackRevisionsRequest:
                     fields = {"stack": "bank"}
                 if kind is GetHistoryRequest:
-                    fields = {"of": HistoryOf.SERVICES}
+                    fields = {"scope": HistoryScope.SERVICES}
                 if kind is PlanStackRequest:
                     fields = {"deploy": CREATED["DeployStack"]}
                 request = kind(**fields)

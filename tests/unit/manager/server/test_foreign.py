@@ -24,7 +24,7 @@ from skep.domain.messages.control import (
     WatchRequest,
 )
 from skep.domain.rows.objects import Service
-from skep.domain.rows.users import ListAuditRequest, UserRole
+from skep.domain.rows.users import ListAuditEntriesRequest, UserRole
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.errors import grpc
 from tests.unit.manager.build import service_spec
@@ -97,7 +97,9 @@ def test_authorization_precedes_decoding_and_denials_are_audited(tmp_path: Path)
                     await viewer.unary_unary(f"/{CREATE}")(data, timeout=DEADLINE_S)
         async with channel(stage, stage.admin) as admin:
             while True:
-                response = await call(admin, f"{USERS_SERVICE}/ListAudit", ListAuditRequest())
+                response = await call(
+                    admin, f"{USERS_SERVICE}/ListAuditEntries", ListAuditEntriesRequest()
+                )
                 denied = [entry for entry in response.entries if entry.refusal]
                 if denied:
                     break

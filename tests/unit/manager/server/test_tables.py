@@ -84,7 +84,7 @@ def test_rejected_queries_fall_back_to_the_client(
         # Timestamps are shown in the user's time zone, so the client must render them.
         assert await query(stage, stage.admin, command="node.ls") is not None
         node: Any = minimal_instance(Node)
-        drained = replace(node, id=NodeId("w1"), name="w1", jobs_end_ns=1)
+        drained = replace(node, id=NodeId("w1"), name="w1", jobs_end_at_ns=1)
         await stage.node.store.update(lambda tx: tx.create(drained))
         assert await query(stage, stage.admin, command="node.ls") is None
         # A list that is long enough to block the manager.

@@ -200,7 +200,7 @@ class DnsProcess:
 
     def set_networks(self, *zones: NetworkZone) -> None:
         changed = tuple(protocol.full_change(zone) for zone in zones)
-        response = self.request(SetNetworks(version=1, changed=changed, is_whole=True))
+        response = self.request(SetNetworks(version=1, changed=changed, is_complete=True))
         assert isinstance(response, Applied), response
 
     def listen(

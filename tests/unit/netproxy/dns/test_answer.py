@@ -33,7 +33,7 @@ LONG_NAME = "n" * 63 + "." + "m" * 63 + "." + "o" * 63
 
 def respond(data: bytes, *, network_name: str = "net", is_udp: bool = True) -> Message | Query:
     names = ZoneStore()
-    names.change_networks(1, (full_change(ZONE),), (), is_whole=True)
+    names.change_networks(1, (full_change(ZONE),), (), is_complete=True)
     names.zones["net-id"].name = network_name
     view = names.put_scope(scope("s", "net", forwards=True))
     resolver = LocalResolver(names)

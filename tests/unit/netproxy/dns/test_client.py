@@ -358,7 +358,7 @@ def test_only_changes_are_sent(run_on_loop: RunOnLoop, monkeypatch: pytest.Monke
             [request] = sent
             [change] = request.changed
             assert change.changed == (record("s999", "10.9.9.9"),)
-            assert (change.removed, change.is_whole) == ((), False)
+            assert (change.removed, change.is_complete) == ((), False)
             assert len(pack(request)) < 300
             assert await resolve_addresses(await port_of(client, "s"), "s999") == ["10.9.9.9"]
             await client.close()

@@ -117,7 +117,7 @@ def running_server(tmp_path: Path) -> Iterator[tuple[Server, int]]:
     loop, names = Loop(), ZoneStore()
     server = Server(loop, names, Upstream(loop, ResolvConf(tmp_path / "none")))
     many = record("many", *(f"10.0.7.{n}" for n in range(200)))
-    names.change_networks(1, (full_change(zone("net", many)),), (), is_whole=True)
+    names.change_networks(1, (full_change(zone("net", many)),), (), is_complete=True)
     listen = Listen(scope=scope("s", "net"), address=LOOPBACK, port=0)
     server.apply(SetScopes(listen=(listen,)))
     thread = threading.Thread(target=loop.run)

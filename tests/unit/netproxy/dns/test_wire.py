@@ -219,7 +219,7 @@ def make_resolver() -> tuple[LocalResolver, ZoneStore]:
     names = ZoneStore()
     many = record("many", *(f"10.0.1.{n}" for n in range(200)))
     zones = zone("net", record("web", "10.0.0.2"), record("none"), many, subnets=("10.0.0.0/16",))
-    names.change_networks(1, (full_change(zones),), (), is_whole=True)
+    names.change_networks(1, (full_change(zones),), (), is_complete=True)
     names.put_scope(scope("s", "net", forwards=True))
     return LocalResolver(names), names
 

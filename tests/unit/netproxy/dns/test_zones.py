@@ -25,7 +25,7 @@ from tests.unit.netproxy.dns.support import record, scope, zone
 
 def make_names(*zones: NetworkZone) -> ZoneStore:
     names = ZoneStore()
-    names.change_networks(1, map(full_change, zones), (), is_whole=True)
+    names.change_networks(1, map(full_change, zones), (), is_complete=True)
     names.check_invariants()
     return names
 
@@ -168,7 +168,7 @@ def test_change_affects_only_its_records() -> None:
     before = dict(names.zones["net-id"].entries)
     changed = record("s7", "10.0.0.8")
     change = NetworkChange(network_id="net-id", name="net", changed=(changed,), removed=("s9",))
-    assert names.change_networks(2, (change,), (), is_whole=False) == 2
+    assert names.change_networks(2, (change,), (), is_complete=False) == 2
     names.check_invariants()
     after = names.zones["net-id"].entries
     assert after["s7"].record == changed
@@ -176,16 +176,16 @@ def test_change_affects_only_its_records() -> None:
     assert all(after[name] is before[name] for name in after if name != "s7")
     # Reapplying an identical full configuration changes nothing.
     records = tuple(entry.record for entry in after.values())
-    again = NetworkChange(network_id="net-id", name="net", changed=records, is_whole=True)
-    assert names.change_networks(3, (again,), (), is_whole=True) == 0
-    assert names.change_networks(4, (), ("net-id", "no-such"), is_whole=False) == 999
+    again = NetworkChange(network_id="net-id", name="net", changed=records, is_complete=True)
+    assert names.change_networks(3, (again,), (), is_complete=True) == 0
+    assert names.change_networks(4, (), ("net-id", "no-such"), is_complete=False) == 999
     assert names.version == 4
 
 
 def test_network_can_be_renamed() -> None:
     names = make_names(FRONT)
     change = NetworkChange(network_id="front-id", name="Edge")
-    names.change_networks(2, (change,), (), is_whole=False)
+    names.change_networks(2, (change,), (), is_complete=False)
     assert find(names, scope("s", "front"), "web.edge") == ("10.0.0.2",)
     assert find(names, scope("s", "front"), "web.front") is UNKNOWN
 
@@ -205,7 +205,7 @@ def test_invalid_address_is_reported_with_its_record_and_changes_nothing(
         validate_zone(bad)
     names = make_names(zone("net", record("web", "10.0.0.1")))
     with pytest.raises(ValueError):
-        names.change_networks(2, (full_change(bad),), (), is_whole=True)
+        names.change_networks(2, (full_change(bad),), (), is_complete=True)
     names.check_invariants()
     assert find(names, scope("s", "net"), "web") == ("10.0.0.1",)
 
@@ -239,7 +239,7 @@ def test_diffs_transform_any_configuration_into_any_other(
             for key, (name, records, subnets) in snapshot.items()
         }
         changed, removed = protocol.network_changes({} if always_send_full else before, after)
-        names.change_networks(version, changed, removed, is_whole=always_send_full)
+        names.change_networks(version, changed, removed, is_complete=always_send_full)
         names.check_invariants()
         before = after
         assert names.zones.keys() == after.keys()

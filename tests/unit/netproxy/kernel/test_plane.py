@@ -257,8 +257,8 @@ def test_restart_does_not_disrupt_tasks_that_are_not_reattached_yet(node: Node, 
 @pytest.mark.parametrize("mode", MODES)
 def test_running_tasks_reach_subnets_added_to_their_networks(node: Node, mode: str) -> None:
     grown = {
-        APP: replace(NETWORKS[APP], more_subnets=("10.9.16.0/20",)),
-        INGRESS: replace(NETWORKS[INGRESS], more_subnets=("10.8.0.0/16",)),
+        APP: replace(NETWORKS[APP], extra_subnets=("10.9.16.0/20",)),
+        INGRESS: replace(NETWORKS[INGRESS], extra_subnets=("10.8.0.0/16",)),
     }
     attachments = (
         Attachment(network_id=APP, address="10.9.16.50"),

@@ -17,7 +17,7 @@ from skep.netproxy.kernel.core.subnets import (
 from skep.netproxy.kernel.links.core.overlays import TaskLink
 
 SMALL = NetworkEntry(network_id=NetworkId("n"), name="app", vni=1, subnet="10.0.1.0/24")
-GROWN = replace(SMALL, more_subnets=("10.0.16.0/20",))
+GROWN = replace(SMALL, extra_subnets=("10.0.16.0/20",))
 
 
 def test_address_is_in_one_subnet_and_has_routes_to_the_others() -> None:

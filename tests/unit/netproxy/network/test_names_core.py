@@ -321,7 +321,7 @@ def test_incrementally_built_names_equal_freshly_built_names(
         # Applying only the changes gives the same zones.
         zones_by_id = {str(key): zone for key, zone in zones.items()}
         changed, removed = network_changes(sent, zones_by_id)
-        store.change_networks(1, changed, removed, is_whole=False)
+        store.change_networks(1, changed, removed, is_complete=False)
         for key, zone in zones.items():
             entries = store.zones[key].entries
             assert {name: entry.record for name, entry in entries.items()} == zone.records
@@ -363,7 +363,7 @@ def test_checked_dnsrr_task_always_finds_itself_before_its_peers() -> None:
     zones = ZoneBuilder(KernelAddressing()).zones(state)
     (own,) = OwnZones().build([request], state.services, zones)[request.task_id]
     store = ZoneNames()
-    store.change_networks(1, [full_change(own)], (), is_whole=True)
+    store.change_networks(1, [full_change(own)], (), is_complete=True)
     view = store.put_scope(Scope(scope_id="db2", networks=(own.network_id,)))
     _, entry = store.find(view, "db")
     assert entry is not None

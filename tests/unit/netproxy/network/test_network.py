@@ -11,7 +11,7 @@ import pytest
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NetworkId, NodeId, ServiceId, TaskId, replace
-from skep.domain.messages.attach import AttachRequest, BusyRequest, BusyResponse
+from skep.domain.messages.attach import AttachRequest, CheckBusyRequest, CheckBusyResponse
 from skep.domain.messages.endpoints import (
     Endpoint,
     NameResolution,
@@ -279,7 +279,7 @@ def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespac
         assert len(dns) == (1 if has_namespaces else 2)
         names = ZoneNames()
         changes = tuple(full_change(zone) for zone in process.server.zones.values())
-        names.change_networks(1, changes, (), is_whole=True)
+        names.change_networks(1, changes, (), is_complete=True)
         for scope, address in (("t2", second),) if has_namespaces else (("set-1", second),):
             view = names.put_scope(process.server.listens[scope].scope)
             _, entry = names.find(view, "db")
@@ -287,7 +287,7 @@ def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespac
             assert entry.record.addresses == (address,)
 
         question = NetworkQuery(id="q", name="db", task_id=TaskId("t2"))
-        diagnosis = (await process.network.diagnose(question)).answer
+        diagnosis = (await process.network.diagnose(question)).resolution
         assert diagnosis is not None
         assert (diagnosis.service, diagnosis.network, diagnosis.addresses) == (
             "zeta_db",
@@ -321,7 +321,7 @@ def test_diagnosis_lists_all_services_that_share_a_name(tmp_path: Path) -> None:
         await process.apply_services(stack_db("alpha", 1), stack_db("zeta", 2))
         await process.network.attach(request("t1", APP))
         question = NetworkQuery(id="q", name="db", task_id=TaskId("t1"))
-        diagnosis = (await process.network.diagnose(question)).answer
+        diagnosis = (await process.network.diagnose(question)).resolution
         assert diagnosis is not None
         assert (diagnosis.service, diagnosis.sharing) == ("alpha_db", ("zeta_db",))
         assert [probe.address for probe in diagnosis.probes] == ["10.0.1.1", "10.0.1.2"]
@@ -532,7 +532,7 @@ def test_diagnosis_explains_a_name(tmp_path: Path) -> None:
 
         async def ask(name: str, task: str) -> NameResolution:
             question = NetworkQuery(id="q", name=name, task_id=TaskId(task))
-            response = (await process.network.diagnose(question)).answer
+            response = (await process.network.diagnose(question)).resolution
             assert response is not None
             return response
 
@@ -660,12 +660,14 @@ def test_busy_check_responds_during_an_apply(tmp_path: Path) -> None:
         await process.apply_services()
         await process.network.attach(request("t1", APP))
         call_busy = worker_calls(process.network, OWN[1], process.plane).calls[
-            "skep.v1.Attach/Busy"
+            "skep.v1.Netproxy/CheckBusy"
         ]
         async with process.network._lock:
             for task_id, is_busy in ((TaskId("t1"), True), (TaskId("t2"), False)):
-                response = await call_busy(codec.encode(BusyRequest(task_id=task_id)))
-                assert codec.decode(BusyResponse, response) == BusyResponse(is_busy=is_busy)
+                response = await call_busy(codec.encode(CheckBusyRequest(task_id=task_id)))
+                assert codec.decode(CheckBusyResponse, response) == CheckBusyResponse(
+                    is_busy=is_busy
+                )
 
     run(tmp_path, steps)
 

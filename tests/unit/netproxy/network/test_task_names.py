@@ -94,7 +94,7 @@ class Client:
         self._zones = builder.zones(snapshot(*services), [(n, stack) for n in networks if stack])
         builder.check_invariants()
         self._order, self._store = lookup_order(networks, stack), ZoneStore()
-        self._store.change_networks(1, map(full_change, self._zones.values()), (), is_whole=True)
+        self._store.change_networks(1, map(full_change, self._zones.values()), (), is_complete=True)
         self._view = self._store.put_scope(Scope(scope_id="client", networks=self._order))
 
     def resolve(self, name: str) -> tuple[str, ...] | None:

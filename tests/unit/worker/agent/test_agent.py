@@ -13,7 +13,7 @@ from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.session import (
     LeaderMessage,
     LogMessage,
-    LogsCancelled,
+    LogsCanceled,
     LogStreamRequest,
     ManagerAddresses,
     TaskLogRequest,
@@ -449,7 +449,7 @@ def test_logs_use_separate_streams_until_canceled() -> None:
             await harness.m1.send(LeaderMessage(logs=request))
         await harness.until("both", lambda: pages.count("one") == 2)
         assert {"w1 o1", "w1 o2"} <= set(pages)
-        await harness.m1.send(LeaderMessage(logs_cancelled=LogsCancelled(stream_id="o1")))
+        await harness.m1.send(LeaderMessage(logs_canceled=LogsCanceled(stream_id="o1")))
         await harness.until("one reader remains", lambda: len(harness.machine.readers) == 1)
         harness.machine.write("t1", 2, "two")
         await harness.until("the second stream continues", lambda: pages.count("two") == 1)

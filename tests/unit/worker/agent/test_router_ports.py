@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.api import codec
 from skep.cli.spec.ingress import Router, router_spec
 from skep.domain.base import replace
-from skep.domain.messages.attach import RouterPortsRequest, RouterPortsResponse
+from skep.domain.messages.attach import SetRouterPortsRequest, SetRouterPortsResponse
 from skep.domain.spec.service import PROCESS
 from skep.domain.wire_text import PORT_KEPT
 from skep.runtime.env import Env, Service
@@ -28,13 +28,15 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
         events: list[TaskEvent] = []
 
         async def handle_request(data: bytes) -> bytes:
-            assert codec.decode(RouterPortsRequest, data).ports == (80, 443)
-            return codec.encode(RouterPortsResponse(problem=problems.pop(0)))
+            assert codec.decode(SetRouterPortsRequest, data).ports == (80, 443)
+            return codec.encode(SetRouterPortsResponse(problem=problems.pop(0)))
 
         async def report(event: TaskEvent) -> None:
             events.append(event)
 
-        await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/RouterPorts": handle_request}))
+        await env.transport.listen(
+            ADDRESS, Service({"skep.v1.Netproxy/SetRouterPorts": handle_request})
+        )
         machine = FakeMachine()
         engine = FakeEngine(machine, env)
         await engine.prepare(ROUTER, FACTS)

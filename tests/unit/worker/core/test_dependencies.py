@@ -66,7 +66,7 @@ def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
         files=(secret("a"),),
         files_removed=("x",),
         logins=(LOGIN,),
-        has_logins=True,
+        has_credentials=True,
     )
     assert sequence.add(first) is None
     last = AssignmentSet(kind=kind, sequence=1, files=(secret("b"),))
@@ -76,7 +76,7 @@ def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
         files=(secret("a"), secret("b")),
         files_removed=("x",),
         logins=(LOGIN,),
-        has_logins=True,
+        has_credentials=True,
     )
 
 
@@ -110,8 +110,8 @@ def test_increment_without_dependencies_does_not_update_them() -> None:
     assert withheld.update(empty) == []
     for change in (
         replace(empty, files=(secret("a"),), files_removed=("b",)),
-        replace(empty, logins=(LOGIN,), has_logins=True),
-        replace(empty, has_logins=True),
+        replace(empty, logins=(LOGIN,), has_credentials=True),
+        replace(empty, has_credentials=True),
     ):
         assert withheld.update(change) == [UpdateDependencies(change)]
 
@@ -123,7 +123,7 @@ def test_increment_changes_files_and_complete_set_replaces_them() -> None:
         sequence=1,
         files=(secret("a"), secret("b")),
         logins=(LOGIN,),
-        has_logins=True,
+        has_credentials=True,
     )
     dependencies.update(first)
     assert (set(dependencies.files), dependencies.logins) == ({"a", "b"}, {"r.io": LOGIN})
@@ -132,7 +132,7 @@ def test_increment_changes_files_and_complete_set_replaces_them() -> None:
     )
     dependencies.update(change)
     assert (set(dependencies.files), dependencies.logins) == ({"b", "c"}, {"r.io": LOGIN})
-    dependencies.update(replace(change, has_logins=True))
+    dependencies.update(replace(change, has_credentials=True))
     assert dependencies.logins == {}
     dependencies.update(replace(first, files=()))
     assert (dependencies.files, dependencies.logins) == ({}, {"r.io": LOGIN})

@@ -9,7 +9,7 @@ import pytest
 
 from skep.api import codec
 from skep.domain.base import replace
-from skep.domain.messages.attach import BusyRequest, BusyResponse
+from skep.domain.messages.attach import CheckBusyRequest, CheckBusyResponse
 from skep.errors import Retryable
 from skep.runtime.env import Env, Service
 from skep.worker.engine.network import BUSY_PERIOD_S, UNRESPONSIVE_TIMEOUT_S, TaskNetwork
@@ -22,7 +22,7 @@ TASK = replace(assignment().task, address="127.32.16.5")
 
 async def wait(env: Env, handler: Callable[[bytes], Coroutine[None, None, bytes]]) -> float:
     """Wait for the task's requests to finish and return the elapsed time in seconds."""
-    await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": handler}))
+    await env.transport.listen(ADDRESS, Service({"skep.v1.Netproxy/CheckBusy": handler}))
     started_at = env.now()
     await TaskNetwork(env, ADDRESS).wait_until_idle(TASK)
     return env.now() - started_at
@@ -30,14 +30,14 @@ async def wait(env: Env, handler: Callable[[bytes], Coroutine[None, None, bytes]
 
 def test_stop_waits_for_in_flight_requests() -> None:
     async def body(env: Env) -> None:
-        requests: list[BusyRequest] = []
+        requests: list[CheckBusyRequest] = []
 
         async def handle(data: bytes) -> bytes:
-            requests.append(codec.decode(BusyRequest, data))
-            return codec.encode(BusyResponse(is_busy=len(requests) <= 50))
+            requests.append(codec.decode(CheckBusyRequest, data))
+            return codec.encode(CheckBusyResponse(is_busy=len(requests) <= 50))
 
         elapsed_s = await wait(env, handle)
-        assert set(requests) == {BusyRequest(task_id=TASK.id, address=TASK.address)}
+        assert set(requests) == {CheckBusyRequest(task_id=TASK.id, address=TASK.address)}
         assert len(requests) == 51
         assert elapsed_s >= 50 * BUSY_PERIOD_S
 
@@ -65,9 +65,9 @@ def test_request_is_retried_after_netproxy_restart() -> None:
         responses = iter((True, True, False))
 
         async def handle(_: bytes) -> bytes:
-            return codec.encode(BusyResponse(is_busy=next(responses)))
+            return codec.encode(CheckBusyResponse(is_busy=next(responses)))
 
-        await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": handle}))
+        await env.transport.listen(ADDRESS, Service({"skep.v1.Netproxy/CheckBusy": handle}))
         await waiting
         assert next(responses, None) is None
 

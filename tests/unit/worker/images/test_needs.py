@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.images import ImageNeedsRequest, PulledSources
-from skep.domain.messages.session import KeptImage, NodeDirective, RegistryCredentials
+from skep.domain.messages.images import GetImageNeedsRequest, PulledSources
+from skep.domain.messages.session import NodeDirective, RegistryCredentials, RetainedImage
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Revision
 from skep.domain.spec.container import PullPolicy
@@ -36,14 +36,14 @@ IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
 class Managers:
     store: MemoryStore
     are_up: bool = True
-    is_keeper: bool = False
+    is_cache_node: bool = False
 
     async def call(self, method: str, request: Any, response: Any) -> Any:
         if not self.are_up:
             raise CallError(Code.UNAVAILABLE, "no leader")
-        if isinstance(request, ImageNeedsRequest):
+        if isinstance(request, GetImageNeedsRequest):
             return image_needs(self.store.tables, request.references)
-        return PulledSources(is_keeper=True) if self.is_keeper else response()
+        return PulledSources(is_cache_node=True) if self.is_cache_node else response()
 
     async def close(self) -> None: ...
 
@@ -148,7 +148,7 @@ def test_a_pushed_image_is_deleted_only_while_a_reachable_node_stores_it(
 
 
 @pytest.mark.parametrize(
-    ("is_in_engine", "is_keeper", "is_retained"),
+    ("is_in_engine", "is_cache_node", "is_retained"),
     [(False, False, True), (True, True, True), (True, False, False)],
 )
 def test_cache_retains_last_copies_of_image_missing_from_registry(
@@ -156,13 +156,13 @@ def test_cache_retains_last_copies_of_image_missing_from_registry(
     monkeypatch: pytest.MonkeyPatch,
     *,
     is_in_engine: bool,
-    is_keeper: bool,
+    is_cache_node: bool,
     is_retained: bool,
 ) -> None:
     monkeypatch.setattr(node_module, "PRESSURE_UNUSED_S", -1.0)
 
     async def body() -> None:
-        managers = Managers(MemoryStore(), is_keeper=is_keeper)
+        managers = Managers(MemoryStore(), is_cache_node=is_cache_node)
         async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
             scope = images.store.for_login(registry.server, "")
             lost, unneeded, pushed = (scope.add(data) for data in (b"a", b"b", b"c"))
@@ -170,7 +170,7 @@ def test_cache_retains_last_copies_of_image_missing_from_registry(
             images.store.add_pulled(unneeded.digest, (unneeded,))
             images.store.add_pushed_image(scope, pushed.digest, (pushed,))
             images.apply_directive(
-                NodeDirective(images=(KeptImage(digest=pushed.digest, is_known=True),))
+                NodeDirective(images=(RetainedImage(digest=pushed.digest, is_known=True),))
             )
             images.has_image = mock.AsyncMock(return_value=is_in_engine)
             managers.retain(f"{registry.server}/web:1", lost.digest)

@@ -110,8 +110,8 @@ class Managers:
         others = [index for index in range(3) if index not in (*first, self.index)]
         return PulledSources(
             first=self.cluster.addresses(first),
-            others=self.cluster.addresses(others),
-            are_others=True,
+            fallbacks=self.cluster.addresses(others),
+            has_fallbacks=True,
         )
 
 

@@ -46,7 +46,7 @@ RESPONSE_IDLE_TIMEOUT_S = 30.0
 # A normal event contains only a few labels.
 EVENT_LIMIT_BYTES = 4 * 1024 * 1024
 READ_BYTES = 64 * 1024
-_VERSION = ApiPath("version", is_versioned=False)
+_VERSION = ApiPath("version", versioned=False)
 
 
 class DockerApi:
@@ -164,7 +164,7 @@ class DockerApi:
             return await self._client._do_query(
                 _render(path),
                 method,
-                versioned_api=path.is_versioned,
+                versioned_api=path.versioned,
                 params={
                     name: json.dumps(value) if isinstance(value, dict | list) else value
                     for name, value in params.items()

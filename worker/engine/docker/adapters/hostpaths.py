@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from skep.domain.base import replace
-from skep.domain.messages.paths import PATHS_LIMIT, PathState, PathStatus
+from skep.domain.messages.paths import PATHS_LIMIT, HostPathState, PathStatus
 from skep.domain.messages.session import Assignment
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
@@ -94,28 +94,28 @@ class HostPaths:
                 is_empty = next(entries, None) is None
         except FileNotFoundError:
             was_used = self._read_record(path) is not None or _is_behind_broken_link(path)
-            return PathStatus(state=PathState.VANISHED if was_used else PathState.MISSING)
+            return PathStatus(state=HostPathState.VANISHED if was_used else HostPathState.MISSING)
         except NotADirectoryError:
             if not os.path.exists(path):
-                return PathStatus(state=PathState.MISSING)
+                return PathStatus(state=HostPathState.MISSING)
             is_empty = False
         except PermissionError:
             # An unprivileged agent sees less than its engine.
             is_empty = False
         if is_empty and self._read_record(path) == _MOUNT_POINT and not os.path.ismount(path):
-            return PathStatus(state=PathState.VANISHED)
-        state = PathState.EMPTY if is_empty else PathState.CONTENT
+            return PathStatus(state=HostPathState.VANISHED)
+        state = HostPathState.EMPTY if is_empty else HostPathState.CONTENT
         return PathStatus(state=state, identity=read_identity(path))
 
     def _prepare(self, mount: Mount, *, may_create: bool) -> Mount:
         path = normalize_path(mount.source)
         state = self.inspect(path).state
-        if state is PathState.VANISHED:
+        if state is HostPathState.VANISHED:
             raise Rejected(
                 f"bind source {path} has disappeared from this node; mount or restore it, or "
                 "create the directory to start without its data"
             )
-        if state is PathState.MISSING:
+        if state is HostPathState.MISSING:
             if not may_create:
                 raise Rejected(f"bind source {path} does not exist on this node")
             try:

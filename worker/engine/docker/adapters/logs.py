@@ -117,20 +117,20 @@ class ContainerLog:
         """
         if not self._lines.ready:
             return LogPosition(max(requested_at_ns, self._lines.mark.time_ns))
-        first_ns = self._lines.ready[0].mark.time_ns
+        first_at_ns = self._lines.ready[0].mark.time_ns
         if not (self._query.tail and (await self._api.get_capabilities()).shares_timestamps):
-            return LogPosition(first_ns)
+            return LogPosition(first_at_ns)
         # The tail may start in the middle of a run of lines with the same timestamp.
-        while self._phase is _Phase.HISTORY and self._lines.last.time_ns == first_ns:
+        while self._phase is _Phase.HISTORY and self._lines.last.time_ns == first_at_ns:
             await self._read_chunk()
         read_count = max(
-            ready.mark.count for ready in self._lines.ready if ready.mark.time_ns == first_ns
+            ready.mark.count for ready in self._lines.ready if ready.mark.time_ns == first_at_ns
         )
         full_log = await open_log(
-            self._api, self._env, self._container, LogQuery(since_ns=first_ns)
+            self._api, self._env, self._container, LogQuery(since_ns=first_at_ns)
         )
         try:
-            return LogPosition(first_ns, max(0, await full_log._count_first() - read_count))
+            return LogPosition(first_at_ns, max(0, await full_log._count_first() - read_count))
         finally:
             full_log.close()
 

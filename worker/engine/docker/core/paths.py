@@ -21,15 +21,15 @@ class ImageReference:
 class ApiPath:
     """An API path made of separate segments, such as `ApiPath("containers", name, "json")`.
 
-    It is prefixed with the negotiated API version unless `is_versioned` is false.
+    It is prefixed with the negotiated API version unless `versioned` is false.
     """
 
-    def __init__(self, *segments: str | ImageReference, is_versioned: bool = True) -> None:
+    def __init__(self, *segments: str | ImageReference, versioned: bool = True) -> None:
         self._segments = segments
-        self.is_versioned = is_versioned
+        self.versioned = versioned
 
     def __truediv__(self, segment: str | ImageReference) -> ApiPath:
-        return ApiPath(*self._segments, segment, is_versioned=self.is_versioned)
+        return ApiPath(*self._segments, segment, versioned=self.versioned)
 
     def render(self) -> str:
         """Return the path without a leading slash. Raises ValueError for an invalid segment."""

@@ -18,7 +18,7 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 Body = dict[str, Any]
 
 # The Docker-compatible endpoint omits the image's health check.
-IMAGES = ApiPath("v4.0.0", "libpod", "images", is_versioned=False)
+IMAGES = ApiPath("v4.0.0", "libpod", "images", versioned=False)
 # The Docker-compatible endpoint ignores `tlsVerify`.
 PULL = IMAGES / "pull"
 # Registry host in the names of images that were built locally or loaded without a registry.

@@ -28,8 +28,6 @@ from __future__ import annotations
 from pathlib import PurePosixPath
 from shlex import quote
 
-import msgspec
-
 from skep.domain.base import Struct
 from skep.worker.engine.process.core.environment import ENTER, SHELL_PATH
 from skep.worker.engine.process.core.records import (
@@ -74,7 +72,7 @@ class Tools(Struct, frozen=True, kw_only=True):
     tail: str = "/usr/bin/tail"
     reset_signals: tuple[str, ...] = ()
     """Signals that the engine's process ignores, and that must be reset for tasks."""
-    supports_pid_namespaces: bool = msgspec.field(default=False, name="has_pids")
+    supports_pid_namespaces: bool = False
     """Whether the kernel allows tasks to have PID namespaces."""
     launcher: str = ""
     """Socket of the launcher that starts shims, or "" if the engine starts them."""

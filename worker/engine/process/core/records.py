@@ -17,8 +17,6 @@ stdout.times  log timestamps (see timeline.py)
 
 from __future__ import annotations
 
-import msgspec
-
 from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import LogPolicy, Resources
@@ -128,7 +126,7 @@ class ExitRecord(Struct, frozen=True, kw_only=True):
     """
 
     exit_code: int
-    finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
+    finished_at_ns: int | None = None
     reason: str = ""
 
 

@@ -9,7 +9,7 @@ from skep.domain.base import lookup
 from skep.domain.claims import hosts_of
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.objects import Cluster, Network, ProcessUse, Service, Volume
+from skep.domain.rows.objects import Cluster, Network, ProcessPolicy, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import READ_ONLY, PreviewSpec, is_allowed
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -48,7 +48,7 @@ class Boundary:
     def runs_processes_by_default(self) -> bool:
         """Whether the process engine is the cluster's default and is available to deployers."""
         return all(
-            cluster.default_engine == PROCESS and cluster.processes is ProcessUse.DEPLOYERS
+            cluster.default_engine == PROCESS and cluster.processes is ProcessPolicy.DEPLOYERS
             for cluster in self.view.all(Cluster)
         )
 

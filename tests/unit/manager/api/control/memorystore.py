@@ -92,9 +92,9 @@ class MemoryStore:
         *specs: ServiceSpec,
         name: str = "shop",
         prune: bool = False,
-        replicas_kept: tuple[str, ...] = (),
+        preserve_replicas: tuple[str, ...] = (),
     ) -> Any:
-        stack = StackSpec(name=name, services=specs, replicas_kept=replicas_kept)
+        stack = StackSpec(name=name, services=specs, preserve_replicas=preserve_replicas)
         request = DeployStackRequest(request_id="r", spec=stack, prune=prune)
         return self.transact(lambda tx: deploy_stack(tx, request, self.new_id))
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.messages.autolock import (
-    AutolockSet,
     GetUnlockKeyRequest,
     SetAutolockRequest,
+    SetAutolockResponse,
     UnlockKeyView,
     parse_unlock_key,
 )
@@ -19,8 +19,8 @@ async def set_autolock(
     setup: Setup, request_id: str, *, enabled: bool, rotate: bool = False
 ) -> str:
     """Change the autolock setting and return the resulting unlock key."""
-    request = SetAutolockRequest(request_id=request_id, is_on=enabled, rotate=rotate)
-    await setup.call("SetAutolock", request, AutolockSet)
+    request = SetAutolockRequest(request_id=request_id, enabled=enabled, rotate=rotate)
+    await setup.call("SetAutolock", request, SetAutolockResponse)
     view = await setup.call("GetUnlockKey", GetUnlockKeyRequest(), UnlockKeyView)
     assert not view.unlock_key or view.unlock_key not in repr(view)
     return view.unlock_key

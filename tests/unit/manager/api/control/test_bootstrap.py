@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import ClusterId, NodeId
-from skep.domain.rows.objects import Cluster, ProcessUse
+from skep.domain.rows.objects import Cluster, ProcessPolicy
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.manager.cluster.leader.bootstrap import ManagerConfig, bootstrap_cluster
 from skep.manager.database.raft.core.members import Members
@@ -13,9 +13,11 @@ from tests.unit.manager.api.control.memorystore import MemoryStore
 
 
 @pytest.mark.parametrize(
-    ("engine", "use"), [(DOCKER, ProcessUse.ADMINS), (PROCESS, ProcessUse.DEPLOYERS)]
+    ("engine", "use"), [(DOCKER, ProcessPolicy.ADMINS), (PROCESS, ProcessPolicy.DEPLOYERS)]
 )
-def test_processes_are_admin_only_if_default_engine_is_docker(engine: str, use: ProcessUse) -> None:
+def test_processes_are_admin_only_if_default_engine_is_docker(
+    engine: str, use: ProcessPolicy
+) -> None:
     config = ManagerConfig(
         cluster_id=ClusterId("c"),
         node_id=NodeId("m1"),

@@ -306,15 +306,15 @@ def with_ports(service: Service) -> Service:
 ELSEWHERE = frozenset(
     [
         "AddManager",
-        "CreatePageLink",
+        "CreateLoginLink",
         "DiagnoseNetwork",
         "GetHistory",
         "ListManagers",
         "RemoveManager",
-        "Show",
+        "GetTable",
         "ReportAudit",
         "TransferLeadership",
-        "UsePageLink",
+        "UseLoginLink",
     ]
 )
 
@@ -326,7 +326,7 @@ def test_every_method_has_direct_and_forwarded_handler() -> None:
         assert plain == {
             name
             for name, method in METHODS.items()
-            if name.startswith(("skep.v1.Control/", "skep.v1.People/"))
+            if name.startswith(("skep.v1.Control/", "skep.v1.Users/"))
             and method.streamed is Streamed.NONE
             and name.rpartition("/")[2] not in ELSEWHERE
         }

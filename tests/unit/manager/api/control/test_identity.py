@@ -151,10 +151,10 @@ def test_expired_join_token_is_replaced_on_request() -> None:
 
         assert (await token()).expires_at_ns is None
         with pytest.raises(Rejected, match="at least 60 seconds"):
-            await token(rotate=True, life_s=59)
+            await token(rotate=True, lifetime_s=59)
         with pytest.raises(Rejected, match="only when rotating the token"):
-            await token(life_s=DAY_S)
-        first = await token(rotate=True, life_s=DAY_S)
+            await token(lifetime_s=DAY_S)
+        first = await token(rotate=True, lifetime_s=DAY_S)
         assert first.expires_at_ns is not None
         assert await token() == first
         manager.clock.behind_ns = -DAY_S * SECOND_NS
@@ -162,7 +162,7 @@ def test_expired_join_token_is_replaced_on_request() -> None:
         assert second.token != first.token
         assert second.expires_at_ns is not None
         assert second.expires_at_ns >= first.expires_at_ns
-        assert (await token(rotate=True, life_s=0)).expires_at_ns is None
+        assert (await token(rotate=True, lifetime_s=0)).expires_at_ns is None
 
     asyncio.run(test())
 

@@ -58,9 +58,7 @@ def deploy(world: World, spec: StackSpec, **fields: Any) -> DeployStackResponse:
         names = []
         for number, data in enumerate(bundles.split(local.bundle)):
             part = SecretSpec(name=part_name(spec.name, local.path, number), data=data)
-            create = CreateSecretRequest(
-                request_id="r", spec=part, stack=spec.name, is_versioned=True
-            )
+            create = CreateSecretRequest(request_id="r", spec=part, stack=spec.name, versioned=True)
             names.append(world.transact(lambda tx, r=create: world.call(create_secret, tx, r)).name)
         paths.append(replace(local, bundle=b"", parts=tuple(names)))
     spec = replace(spec, local_paths=tuple(paths))
@@ -218,7 +216,7 @@ def test_copy_made_writable_elsewhere_is_the_seed_and_a_rollback_restores_it(
     assert (volume.kind, volume.subpath) == (MountKind.VOLUME, "app.ini")
     assert [entry.data for entry in unpack(world, volume)] == [b"one"]
 
-    deploy(world, first.stack.spec, is_rollback=True)
+    deploy(world, first.stack.spec, rollback=True)
     assert mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))) == mounts(first)
     # The volume's data is still there for the next release that writes.
     assert mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini")))[0].source == volume.source
@@ -249,8 +247,8 @@ def test_old_revisions_keep_a_limited_amount_of_content(
         world.complete("app")
     assert len(world.tables.all(Secret)) == 3
     with pytest.raises(Rejected, match="in this revision is no longer stored"):
-        deploy(world, specs[2], is_rollback=True)
-    deploy(world, specs[3], is_rollback=True)
+        deploy(world, specs[2], rollback=True)
+    deploy(world, specs[3], rollback=True)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from skep.domain.base import NetworkId, StackId, VolumeId, replace
 from skep.domain.identity import Role
 from skep.domain.messages.control import ListServicesRequest, WatchRequest
 from skep.domain.messages.files import ListVolumesRequest
-from skep.domain.messages.tables import ShowRequest
+from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Attachment, Config, Network, Object, Service, Volume
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.states import TaskState
@@ -249,9 +249,9 @@ def test_show_leaves_large_objects_to_the_client(monkeypatch: pytest.MonkeyPatch
         await manager.fill("secret")
         act_as(Role.ADMIN, "root")
         await manager.create(as_row(spec("web", args=("x" * 5_000,))))
-        request = ShowRequest(command="service.inspect", refs=("web",))
-        assert isinstance(await manager.respond("Show", request), bytes)
-        error = await manager.respond("Show", replace(request, refs=("web",) * 10))
+        request = GetTableRequest(command="service.inspect", refs=("web",))
+        assert isinstance(await manager.respond("GetTable", request), bytes)
+        error = await manager.respond("GetTable", replace(request, refs=("web",) * 10))
         assert error == (Code.UNIMPLEMENTED, "the objects are too large for this call")
 
     in_simulation(body, range(1))

@@ -39,7 +39,7 @@ async def collect_events(env: Env, *, batched: bool) -> list[WatchEvent]:
     store, stream = Store(env), FakeStream()
     FakeRaft(store)
     watcher = asyncio.ensure_future(Watches(env, store).serve(stream))
-    stream.deliver(WatchRequest(from_version=0, is_batched=batched))
+    stream.deliver(WatchRequest(from_version=0, batch_events=batched))
     await store.update(create_nodes)
     await store.update(lambda tx: tx.create(node("last")))
     await asyncio.sleep(1.0)
@@ -51,8 +51,8 @@ def test_events_of_one_commit_are_batched_on_request() -> None:
     async def body(env: Env) -> None:
         single = await collect_events(env, batched=False)
         batches = await collect_events(env, batched=True)
-        assert [len(batch.more) for batch in batches] == [MAX_EVENTS_PER_FRAME - 1] * 2 + [0, 0]
-        nodes = [event.node for batch in batches for event in (batch, *batch.more)]
+        assert [len(batch.batch) for batch in batches] == [MAX_EVENTS_PER_FRAME - 1] * 2 + [0, 0]
+        nodes = [event.node for batch in batches for event in (batch, *batch.batch)]
         assert [item and item.id for item in nodes] == [
             item.node and item.node.id for item in single
         ]
@@ -71,10 +71,10 @@ def test_large_rows_of_different_commits_are_not_batched() -> None:
         rows = (node("n1"), node("n2"), service("s1", "a"), service("s2", "b"), node("n3"))
         for row in rows:
             await store.update(partial(Transaction.create, row=row))
-        stream.deliver(WatchRequest(from_version=0, is_batched=True))
+        stream.deliver(WatchRequest(from_version=0, batch_events=True))
         await asyncio.sleep(1.0)
         events = [event for event in stream.messages(WatchEvent) if event.action is not None]
-        assert [len(event.more) for event in events] == [1, 0, 0, 0]
+        assert [len(event.batch) for event in events] == [1, 0, 0, 0]
         watcher.cancel()
 
     in_simulation(body)

@@ -247,9 +247,9 @@ def test_job_deadline_requires_drained_node() -> None:
             change(store, availability=availability, job_deadline_ns=deadline_ns)
         assert caught.value.field == "job_deadline_ns"
     change(store, availability=Availability.DRAIN, job_deadline_ns=MAX_TIME_NS)
-    assert [row.jobs_end_ns for row in store.tables.all(Node)] == [MAX_TIME_NS]
+    assert [row.jobs_end_at_ns for row in store.tables.all(Node)] == [MAX_TIME_NS]
     change(store, availability=Availability.ACTIVE)
-    assert [row.jobs_end_ns for row in store.tables.all(Node)] == [None]
+    assert [row.jobs_end_at_ns for row in store.tables.all(Node)] == [None]
 
 
 def test_too_many_labels_and_stale_versions_are_rejected() -> None:
@@ -299,9 +299,9 @@ def test_deploy_reports_its_changes() -> None:
     second = store.deploy(service_spec("a"), service_spec("c", replicas=2))
     assert second.created == ("c",)
     assert second.unchanged == ("a",)
-    assert (second.kept, second.removed, second.stack.revision) == (("b",), (), 2)
+    assert (second.retained, second.removed, second.stack.revision) == (("b",), (), 2)
     third = store.deploy(service_spec("a", replicas=5), service_spec("c"), prune=True)
-    assert (third.updated, third.removed, third.kept) == (("a", "c"), ("b",), ())
+    assert (third.updated, third.removed, third.retained) == (("a", "c"), ("b",), ())
     assert not store.service("b").is_removing, "pruned services are removed last"
     store.complete()
     assert store.service("b").is_removing
@@ -320,7 +320,7 @@ def test_redeploy_keeps_replica_count_if_file_omits_it() -> None:
     store = MemoryStore()
 
     def deploy() -> Any:
-        return store.deploy(service_spec("a"), service_spec("b"), replicas_kept=("a", "b"))
+        return store.deploy(service_spec("a"), service_spec("b"), preserve_replicas=("a", "b"))
 
     assert deploy().created == ("a", "b")
     assert store.service("a").spec.replicas == 1
@@ -329,8 +329,8 @@ def test_redeploy_keeps_replica_count_if_file_omits_it() -> None:
     assert (again.unchanged, again.scaled_down) == (("a", "b"), ())
     assert store.service("a").spec.replicas == 4
     assert again.stack.revision == 1
-    with pytest.raises(Rejected, match=r"^spec\.replicas_kept\[0\]: service 'c' not found"):
-        store.deploy(service_spec("a"), replicas_kept=("c",))
+    with pytest.raises(Rejected, match=r"^spec\.preserve_replicas\[0\]: service 'c' not found"):
+        store.deploy(service_spec("a"), preserve_replicas=("c",))
 
 
 def test_deploy_reports_scaled_down_services() -> None:

@@ -111,7 +111,7 @@ def serve_all(env: Env, store: Store, leader: LeaderClient, note: RecordCall, di
         **TableHandler(env, store, lambda: served, ADDRESS).handlers(),
     }
     streams: dict[str, StreamHandler] = {
-        "skep.v1.Control/Calls": lambda stream: calls.CallStream(
+        "skep.v1.Control/StreamCalls": lambda stream: calls.CallStream(
             env, handlers, authorize, stream
         ).run(),
         watch.METHOD: watch.Watches(env, store).serve,
@@ -174,7 +174,7 @@ def quote_output(tx: Transaction, output: str) -> None:
         revision=1, base_revision=1, policy=UpdatePolicy(), started_at_ns=0, cause=cause, **paused
     )
     tx.update(replace(service, update=update))
-    run = Run(number=1, revision=1, wanted=1, started_ns=0, message=output)
+    run = Run(number=1, revision=1, desired=1, started_at_ns=0, message=output)
     job = replace(service, id=ServiceId("job"), name="bank_job", job=JobStatus(runs=(run,)))
     tx.create(job)
     rollback, change = PartialRollback(message=output), ServiceChange(name="", message=output)

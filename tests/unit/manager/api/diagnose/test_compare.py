@@ -21,7 +21,7 @@ def make_diagnosis(
     number: int, held: int = 9, applied: int | None = None, **fields: Any
 ) -> Diagnosis:
     return Diagnosis(
-        question_id="q",
+        query_id="q",
         node_id=NodeId(f"n{number}"),
         plane=fields.pop("plane", "kernel"),
         held_version=held,

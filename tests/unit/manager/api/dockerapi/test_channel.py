@@ -22,7 +22,7 @@ def test_closed_stream_releases_its_handler() -> None:
         await stream.receive()
 
     async def run(env: Env) -> None:
-        stream = LocalStream(env, "skep.v1.Control/Logs", handler)
+        stream = LocalStream(env, "skep.v1.Control/ReadLogs", handler)
         await env.clock.sleep(1)
         await stream.close()
         await stream.close()

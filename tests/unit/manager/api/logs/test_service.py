@@ -62,8 +62,8 @@ class Sessions:
         publisher = self.open[node_id][1]
         if message.logs is not None:
             publisher.start(self.address, message.logs)
-        if message.logs_cancelled is not None:
-            publisher.running.cancel(message.logs_cancelled.stream_id)
+        if message.logs_canceled is not None:
+            publisher.running.cancel(message.logs_canceled.stream_id)
 
 
 class Harness:
@@ -201,7 +201,7 @@ def test_follow_streams_new_lines_and_new_tasks_until_canceled() -> None:
         sent = harness.sessions.sent
         requests = {message.logs.stream_id for message in sent if message.logs}
         assert requests == {
-            message.logs_cancelled.stream_id for message in sent if message.logs_cancelled
+            message.logs_canceled.stream_id for message in sent if message.logs_canceled
         }
 
     run_scenario(body)

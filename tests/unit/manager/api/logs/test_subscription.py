@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NodeId, SessionId, StackId, TaskId
-from skep.domain.messages.logs import LogLine, LogsRequest, LogStream
+from skep.domain.messages.logs import LogLine, LogStream, ReadLogsRequest
 from skep.domain.messages.session import LogPage
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
@@ -33,7 +33,7 @@ from tests.unit.manager.build import node, service, task
 class Case:
     """Tables with a service and its tasks, and a subscription to their logs."""
 
-    request: LogsRequest = LogsRequest(services=("web",))  # noqa: RUF009 - it is frozen
+    request: ReadLogsRequest = ReadLogsRequest(services=("web",))  # noqa: RUF009 - it is frozen
     now: float = 100.0
     tables: Tables = field(default_factory=Tables)
     sessions: dict[NodeId, SessionId] = field(default_factory=dict)
@@ -63,9 +63,9 @@ class Case:
         return requests
 
     def deliver_page(
-        self, request: NodeRequest, task_id: str, first_ns: int = 0, **fields: Any
+        self, request: NodeRequest, task_id: str, first_at_ns: int = 0, **fields: Any
     ) -> None:
-        line = LogLine(time_ns=first_ns, stream=LogStream.STDOUT, text=b"%d" % first_ns)
+        line = LogLine(time_ns=first_at_ns, stream=LogStream.STDOUT, text=b"%d" % first_at_ns)
         page = LogPage(task_id=TaskId(task_id), lines=(line,), **fields)
         self.subscription.on_page(self.now, request, page)
         self.subscription.check_invariants()
@@ -84,7 +84,7 @@ class Case:
 
 
 def open_case(follow: bool = False, **request: Any) -> Case:
-    case = Case(LogsRequest(services=("web",), follow=follow, **request))
+    case = Case(ReadLogsRequest(services=("web",), follow=follow, **request))
     case.task("a", "n1")
     case.task("b", "n2")
     case.open()
@@ -234,7 +234,7 @@ def test_resumed_request_continues_from_each_task_position() -> None:
 
 
 def test_following_individual_tasks_ends_when_they_terminate() -> None:
-    case = Case(LogsRequest(tasks=("a",), follow=True))
+    case = Case(ReadLogsRequest(tasks=("a",), follow=True))
     case.task("a", "n1")
     case.open()
     [request] = case.poll()
@@ -245,7 +245,7 @@ def test_following_individual_tasks_ends_when_they_terminate() -> None:
 
 
 def test_stack_selects_all_its_services_including_new_ones() -> None:
-    case = Case(LogsRequest(stacks=("shop",), follow=True))
+    case = Case(ReadLogsRequest(stacks=("shop",), follow=True))
     shop = Stack(id=StackId("shop-id"), name="shop", spec=StackSpec(name="shop"))
     case.put(Stack, shop)
     case.put(Service, service("s1", "shop_web", stack_id=shop.id))
@@ -267,7 +267,7 @@ def open_case_with_history(**request: Any) -> Case:
     Slot 1 has a running task and two failed predecessors. Slot 2 has a failed task and a waiting
     replacement. Slot 3 was scaled away.
     """
-    case = Case(LogsRequest(services=("web",), **request))
+    case = Case(ReadLogsRequest(services=("web",), **request))
     for id_, slot, state, desired in (
         ("a", 1, TaskState.FAILED, DesiredState.SHUTDOWN),
         ("bb", 1, TaskState.FAILED, DesiredState.SHUTDOWN),
@@ -290,7 +290,7 @@ def test_tail_excludes_replaced_tasks() -> None:
     current = {"ccc", "dddd", "eeeee"}
     assert requested_tasks(open_case_with_history(tail=2)) == current
     assert requested_tasks(open_case_with_history(tail=2, tasks=("a",))) == {"a", *current}
-    assert len(requested_tasks(open_case_with_history(tail=2, has_replaced=True))) == 6
+    assert len(requested_tasks(open_case_with_history(tail=2, include_replaced=True))) == 6
     assert len(requested_tasks(open_case_with_history())) == 6
     # A resumed request also excludes the replaced tasks.
     case = open_case_with_history(tail=2, follow=True)
@@ -304,7 +304,7 @@ def test_tail_excludes_replaced_tasks() -> None:
 
 
 def test_tail_uses_latest_terminal_task_when_none_is_running() -> None:
-    case = Case(LogsRequest(services=("web",), tail=1))
+    case = Case(ReadLogsRequest(services=("web",), tail=1))
     for id_ in ("a", "bb"):
         case.task(id_, "n1", TaskState.COMPLETE)
     case.open()
@@ -342,12 +342,12 @@ def test_missing_logs_of_tasks_that_ran_are_a_problem() -> None:
 def test_invalid_requests_are_rejected() -> None:
     case = Case()
     with pytest.raises(CallError, match=r"service .* not found"):
-        select(case.tables, LogsRequest(services=("nope",)))
+        select(case.tables, ReadLogsRequest(services=("nope",)))
     for request in (
-        LogsRequest(),
-        LogsRequest(services=("web",) * 101),
-        LogsRequest(services=("web",), tail=-1),
-        LogsRequest(services=("web",), tail=TAIL_LIMIT + 1),
+        ReadLogsRequest(),
+        ReadLogsRequest(services=("web",) * 101),
+        ReadLogsRequest(services=("web",), tail=-1),
+        ReadLogsRequest(services=("web",), tail=TAIL_LIMIT + 1),
     ):
         with pytest.raises(Rejected):
             select(case.tables, request)

@@ -96,10 +96,10 @@ def test_watch_ends_with_its_user_while_other_users_keep_watching(tmp_path: Path
         await deploy(browser, "shop")
         vera = await stage.user("vera", UserRole.VIEWER, "shop*")
         for _ in range(2):
-            await read_until(await open_page(browser, vera), "is_whole")
+            await read_until(await open_page(browser, vera), "is_complete")
         [veras_watch] = list_watch_tasks()
         other = await open_page(browser, await stage.user("otto", UserRole.VIEWER, "shop*"))
-        await read_until(other, "is_whole")
+        await read_until(other, "is_complete")
         removal = RemoveRequest(request_id="remove", ref="vera")
         await stage.call(stage.admin, f"{USERS_SERVICE}/RemoveUser", removal)
         await asyncio.wait([veras_watch], timeout=10)

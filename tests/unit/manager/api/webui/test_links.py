@@ -60,7 +60,7 @@ def test_link_expires() -> None:
     async def run(env: Env) -> None:
         links = Links(env)
         first, second = await links.create(), await links.create()
-        assert first.life_s == TTL_S
+        assert first.lifetime_s == TTL_S
         await env.clock.sleep(TTL_S - 1)
         await links.use(first.token)
         await env.clock.sleep(1)

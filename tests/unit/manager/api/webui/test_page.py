@@ -23,8 +23,8 @@ from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.messages.joining import RotateRootRequest
 from skep.domain.rows.users import (
     CreateLoginLinkRequest,
-    ListAuditRequest,
-    ListAuditResponse,
+    ListAuditEntriesRequest,
+    ListAuditEntriesResponse,
     LoginLink,
     RotateUserRequest,
     UserRole,
@@ -54,7 +54,7 @@ class Browser:
 
     async def link(self, who: Credentials) -> str:
         data = await self.stage.call(
-            who, f"{USERS_SERVICE}/CreatePageLink", CreateLoginLinkRequest()
+            who, f"{USERS_SERVICE}/CreateLoginLink", CreateLoginLinkRequest()
         )
         return codec.decode(LoginLink, data).token
 
@@ -80,7 +80,7 @@ class Browser:
         async with self.http.ws_connect(
             f"{self.base}/live", protocols=protocols, origin=self.base
         ) as live:
-            while "is_whole" not in await live.receive_str():
+            while "is_complete" not in await live.receive_str():
                 pass
             yield live
 
@@ -138,8 +138,10 @@ def test_link_logs_in_once_and_session_is_limited_to_role(
         assert (await browser.post("/do/scale", scaled, "http://evil.example"))[0] == 403
         assert (await browser.post("/do/scale", scaled))[0] == 200
         stage = browser.stage
-        data = await stage.call(stage.admin, f"{USERS_SERVICE}/ListAudit", ListAuditRequest())
-        entries = codec.decode(ListAuditResponse, data).entries
+        data = await stage.call(
+            stage.admin, f"{USERS_SERVICE}/ListAuditEntries", ListAuditEntriesRequest()
+        )
+        entries = codec.decode(ListAuditEntriesResponse, data).entries
         assert "127.0.0.1 (web page)" in {
             entry.address for entry in entries if entry.call.endswith("/UpdateService")
         }

@@ -72,8 +72,8 @@ class FakeAuthority:
 
     async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
         (row,) = (row for row in self._store.tables.all(Secret) if chain.encode() in row.spec.data)
-        expires_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
-        return self._certificate(chain, expires_ns - 90 * DAY_S * SECOND_NS)
+        expires_at_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
+        return self._certificate(chain, expires_at_ns - 90 * DAY_S * SECOND_NS)
 
     async def wait_until_served(
         self, routers: tuple[Address, ...], order: Challenge, timeout_s: float

@@ -92,7 +92,7 @@ def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted
             with pytest.raises(ClientError, match=r"was interrupted.*--existing"):
                 await anext(cluster.volumes.backup(name, node="w1"))
             assert len(harness.engine.echoes) == started
-        accept = RenewVolumeRequest(request_id="r1", ref=name, accepts_partial=True)
+        accept = RenewVolumeRequest(request_id="r1", ref=name, accept_partial=True)
         view = await harness.execs[0].store.update(lambda tx: renew_volume(tx, accept))
         assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
 

@@ -53,7 +53,12 @@ def test_operation_reaches_the_node_of_its_task(address: str) -> None:
     ("method", "task", "action", "expected"),
     [
         (task_ops.OBSERVE, "t1", TaskAction.READ, "read must be sent to skep.v1.Execution/Copy"),
-        (task_ops.COPY, "t1", TaskAction.USAGE, "usage must be sent to skep.v1.Execution/Observe"),
+        (
+            task_ops.COPY,
+            "t1",
+            TaskAction.USAGE,
+            "usage must be sent to skep.v1.Execution/ObserveTask",
+        ),
         (task_ops.COPY, "t1", TaskAction.READ, "path: a path is required"),
         (task_ops.OBSERVE, "t2", TaskAction.USAGE, "is complete; it must be running"),
         (task_ops.OBSERVE, "t9", TaskAction.USAGE, "task 't9' not found"),

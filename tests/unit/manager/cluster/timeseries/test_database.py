@@ -12,7 +12,7 @@ from skep.domain.base import replace
 from skep.domain.messages.history import (
     MEASURES,
     Annotation,
-    HistoryOf,
+    HistoryScope,
     Sample,
     SampleBatch,
     Subject,
@@ -44,16 +44,18 @@ def task_sample(service: str, slot: str, cpu: float) -> Sample:
 
 
 def minutes(
-    *samples: Sample, node: str = "n1", first_s: int = START_S, last_s: int = START_S + MINUTE_S
+    *samples: Sample, node: str = "n1", first_at_s: int = START_S, last_s: int = START_S + MINUTE_S
 ) -> list[Minute]:
-    """Return minutes with the same samples every 5 s, from `first_s` up to `last_s`."""
+    """Return minutes with the same samples every 5 s, from `first_at_s` up to `last_s`."""
     buffer = MinuteBuffer()
-    buffer.ingest(node, (SampleBatch(at_s=at, samples=samples) for at in range(first_s, last_s, 5)))
+    buffer.ingest(
+        node, (SampleBatch(at_s=at, samples=samples) for at in range(first_at_s, last_s, 5))
+    )
     return list(buffer.all())
 
 
 def range_query(
-    scope: HistoryOf, *names: str, steps: int = 1, step_s: int = MINUTE_S
+    scope: HistoryScope, *names: str, steps: int = 1, step_s: int = MINUTE_S
 ) -> RangeQuery:
     return RangeQuery(scope, names, START_S, steps, step_s)
 
@@ -67,13 +69,13 @@ def test_tasks_of_a_service_are_summed_across_nodes(history: Database) -> None:
     history.write(minutes(task_sample("web", "1", 0.5), task_sample("web", "2", 0.25)))
     history.write(minutes(task_sample("web", "3", 1.0), task_sample("db", "1", 2.0), node="n2"))
     for step_s, steps in ((MINUTE_S, 1), (5, 12), (30, 2)):
-        result = history.read(range_query(HistoryOf.SERVICES, steps=steps, step_s=step_s))
+        result = history.read(range_query(HistoryScope.SERVICES, steps=steps, step_s=step_s))
         assert {name: columns[CPU] for name, columns in result.items()} == {
             "web": pytest.approx([1.75] * steps),
             "db": pytest.approx([2.0] * steps),
         }
         assert result["web"][MEMORY] == pytest.approx([300.0] * steps)
-    [(name, columns)] = history.read(range_query(HistoryOf.TASKS, "web.3")).items()
+    [(name, columns)] = history.read(range_query(HistoryScope.TASKS, "web.3")).items()
     assert name == "web.3"
     assert columns[CPU] == pytest.approx([1.0])
 
@@ -84,7 +86,7 @@ def test_unreported_measure_stays_nan(history: Database) -> None:
     values = (*sample.values[:index], math.nan, *sample.values[index + 1 :])
     history.write(minutes(replace(sample, values=values)))
     for step_s in (MINUTE_S, 5):
-        for scope in (HistoryOf.SERVICES, HistoryOf.TASKS):
+        for scope in (HistoryScope.SERVICES, HistoryScope.TASKS):
             [columns] = history.read(range_query(scope, step_s=step_s)).values()
             assert columns[CPU] == pytest.approx([0.5])
             assert math.isnan(columns[index][0])
@@ -93,9 +95,9 @@ def test_unreported_measure_stays_nan(history: Database) -> None:
 def test_query_includes_minutes_not_yet_on_disk(history: Database) -> None:
     history.write(minutes(task_sample("web", "1", 1.0)))
     recent = minutes(
-        task_sample("web", "1", 3.0), first_s=START_S + MINUTE_S, last_s=START_S + 2 * MINUTE_S
+        task_sample("web", "1", 3.0), first_at_s=START_S + MINUTE_S, last_s=START_S + 2 * MINUTE_S
     )
-    result = history.read(range_query(HistoryOf.SERVICES, "web", steps=3), recent)
+    result = history.read(range_query(HistoryScope.SERVICES, "web", steps=3), recent)
     assert result["web"][CPU][:2] == pytest.approx([1.0, 3.0])
     assert math.isnan(result["web"][CPU][2])
 
@@ -104,9 +106,9 @@ def test_minute_split_by_a_restart_is_merged(tmp_path: Path) -> None:
     middle_s = START_S + 30
     Database(tmp_path / "db").write(minutes(task_sample("web", "1", 1.0), last_s=middle_s))
     reopened = Database(tmp_path / "db")
-    reopened.write(minutes(task_sample("web", "1", 1.0), first_s=middle_s))
-    assert reopened.read(range_query(HistoryOf.SERVICES))["web"][CPU] == pytest.approx([1.0])
-    points = reopened.read(range_query(HistoryOf.SERVICES, steps=12, step_s=5))["web"][CPU]
+    reopened.write(minutes(task_sample("web", "1", 1.0), first_at_s=middle_s))
+    assert reopened.read(range_query(HistoryScope.SERVICES))["web"][CPU] == pytest.approx([1.0])
+    points = reopened.read(range_query(HistoryScope.SERVICES, steps=12, step_s=5))["web"][CPU]
     assert points == pytest.approx([1.0] * 12)
 
 
@@ -114,18 +116,20 @@ def test_old_minutes_are_downsampled_to_quarters_and_retained_for_two_weeks(
     history: Database,
 ) -> None:
     for number in range(15):
-        first_s = START_S + number * MINUTE_S
+        first_at_s = START_S + number * MINUTE_S
         cpu = float(number % 3)
         history.write(
-            minutes(task_sample("web", "1", cpu), first_s=first_s, last_s=first_s + MINUTE_S)
+            minutes(
+                task_sample("web", "1", cpu), first_at_s=first_at_s, last_s=first_at_s + MINUTE_S
+            )
         )
     history.downsample(START_S + QUARTER_S)
-    quarter = range_query(HistoryOf.SERVICES, step_s=QUARTER_S)
+    quarter = range_query(HistoryScope.SERVICES, step_s=QUARTER_S)
     assert history.read(quarter)["web"][CPU] == pytest.approx([1.0])
     history.downsample(START_S + 3 * HOUR_S)
-    assert history.read(range_query(HistoryOf.SERVICES)) == {}
+    assert history.read(range_query(HistoryScope.SERVICES)) == {}
     assert history.read(quarter)["web"][CPU] == pytest.approx([1.0])
-    tasks = history.read(range_query(HistoryOf.TASKS, step_s=QUARTER_S))
+    tasks = history.read(range_query(HistoryScope.TASKS, step_s=QUARTER_S))
     assert tasks["web.1"][CPU] == pytest.approx([1.0])
     history.downsample(START_S + RETENTION_S + HOUR_S)
     assert history.read(quarter) == {}
@@ -136,11 +140,13 @@ def test_oversized_database_drops_its_oldest_days(
 ) -> None:
     now_s = START_S + 10 * 24 * HOUR_S
     for at_s in (START_S, now_s - HOUR_S):
-        history.write(minutes(task_sample("web", "1", 1.0), first_s=at_s, last_s=at_s + MINUTE_S))
+        history.write(
+            minutes(task_sample("web", "1", 1.0), first_at_s=at_s, last_s=at_s + MINUTE_S)
+        )
         history.downsample(at_s + HOUR_S)
     monkeypatch.setattr(module, "SIZE_LIMIT_BYTES", 1)
     history.downsample(now_s)
-    query = RangeQuery(HistoryOf.SERVICES, (), START_S, 960, QUARTER_S)
+    query = RangeQuery(HistoryScope.SERVICES, (), START_S, 960, QUARTER_S)
     points = history.read(query)["web"][CPU]
     assert [index for index, point in enumerate(points) if point == point] == [956]
 
@@ -150,9 +156,9 @@ def test_corrupt_file_is_quarantined(tmp_path: Path) -> None:
     path.write_bytes(b"not a database, and longer than its header" * 100)
     history = Database(path)
     history.write(
-        minutes(task_sample("web", "1", 1.0)), [Annotation(at_s=1, what="crash", text="exit 1")]
+        minutes(task_sample("web", "1", 1.0)), [Annotation(at_s=1, kind="crash", text="exit 1")]
     )
-    assert history.marks(0) == (Annotation(at_s=1, what="crash", text="exit 1"),)
+    assert history.marks(0) == (Annotation(at_s=1, kind="crash", text="exit 1"),)
     assert (tmp_path / "history.db.damaged").exists()
 
 

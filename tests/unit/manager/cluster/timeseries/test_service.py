@@ -19,8 +19,8 @@ from skep.domain.messages.history import (
     STEP_S,
     GetHistoryRequest,
     GetHistoryResponse,
-    HistoryOf,
     HistoryReport,
+    HistoryScope,
     Sample,
     Subject,
     create_batch,
@@ -69,12 +69,12 @@ class Manager:
         batch = create_batch(at_s, samples)
         await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(batch,))))
 
-    async def query(self, scope: HistoryOf, *names: str, **fields: Any) -> GetHistoryResponse:
+    async def query(self, scope: HistoryScope, *names: str, **fields: Any) -> GetHistoryResponse:
         fields = {"since_s": 60, "step_s": 5} | fields
-        request = GetHistoryRequest(of=scope, names=names, **fields)
+        request = GetHistoryRequest(scope=scope, names=names, **fields)
         return codec.decode(GetHistoryResponse, await self.calls[GET](codec.encode(request)))
 
-    async def highest(self, scope: HistoryOf, measure: str) -> dict[str, float]:
+    async def highest(self, scope: HistoryScope, measure: str) -> dict[str, float]:
         """Return the maximum of each series for a measure."""
         response = await self.query(scope)
         return {
@@ -126,19 +126,19 @@ def test_queries_for_services_stacks_tasks_and_nodes(tmp_path: Path) -> None:
         await manager.report(
             "n2", task_sample("shop_web", "2", 2.0), task_sample("alone", "1", 0.1), ahead_s=3600
         )
-        assert await manager.highest(HistoryOf.STACKS, "cpu") == pytest.approx({"shop": 3.5})
-        assert await manager.highest(HistoryOf.NODES, "cpu") == pytest.approx({"w1": 4.0})
-        tasks = await manager.query(HistoryOf.TASKS, "shop_web.2")
+        assert await manager.highest(HistoryScope.STACKS, "cpu") == pytest.approx({"shop": 3.5})
+        assert await manager.highest(HistoryScope.NODES, "cpu") == pytest.approx({"w1": 4.0})
+        tasks = await manager.query(HistoryScope.TASKS, "shop_web.2")
         assert {series.name for series in tasks.series} == {"shop_web.2"}
         assert {
             annotation.service
-            for annotation in (await manager.query(HistoryOf.SERVICES)).annotations
+            for annotation in (await manager.query(HistoryScope.SERVICES)).annotations
         } == {*("shop_web", "shop_db", "alone")}
-        [annotation] = (await manager.query(HistoryOf.SERVICES, "alone")).annotations
-        assert (annotation.what, annotation.text) == ("release", "revision 1")
+        [annotation] = (await manager.query(HistoryScope.SERVICES, "alone")).annotations
+        assert (annotation.kind, annotation.text) == ("release", "revision 1")
 
     async def after(manager: Manager) -> None:
-        assert await manager.highest(HistoryOf.SERVICES, "cpu") == pytest.approx(
+        assert await manager.highest(HistoryScope.SERVICES, "cpu") == pytest.approx(
             {"shop_web": 3.0, "shop_db": 0.5, "alone": 0.1}
         )
 
@@ -160,7 +160,7 @@ def test_manager_replicates_from_all_reachable_peers(tmp_path: Path) -> None:
 
         manager.leader.call = call  # type: ignore[method-assign, assignment]
         await manager.history._replicate()
-        assert await manager.highest(HistoryOf.SERVICES, "cpu") == {"at_m3": 1.0, "at_m4": 1.0}
+        assert await manager.highest(HistoryScope.SERVICES, "cpu") == {"at_m3": 1.0, "at_m4": 1.0}
 
     run(tmp_path, body)
 
@@ -170,7 +170,7 @@ def test_releases_in_quick_succession_each_get_an_annotation(tmp_path: Path) -> 
         await manager.store.update(lambda tx: tx.create(service()))
         [web] = manager.store.tables.all(Service)
         await manager.store.update(lambda tx: tx.update(replace(web, revision=2, task_revision=2)))
-        annotations = (await manager.query(HistoryOf.SERVICES)).annotations
+        annotations = (await manager.query(HistoryScope.SERVICES)).annotations
         assert [annotation.text for annotation in annotations] == ["revision 1", "revision 2"]
 
     run(tmp_path, body)
@@ -185,11 +185,11 @@ def test_invalid_or_unavailable_query_reports_the_reason(tmp_path: Path) -> None
             ({"since_s": 15 * 86400, "step_s": 900}, "14 days"),
         ):
             with pytest.raises(Rejected, match=message):
-                await manager.query(HistoryOf.SERVICES, **arguments)
+                await manager.query(HistoryScope.SERVICES, **arguments)
         no_history = Manager(manager.env, None)
         await no_history.report("n1", task_sample("web", "1", 1.0))
         with pytest.raises(CallError, match="history is not available"):
-            await no_history.query(HistoryOf.SERVICES)
+            await no_history.query(HistoryScope.SERVICES)
 
     run(tmp_path, body)
 
@@ -204,7 +204,7 @@ def test_an_oversized_report_is_acknowledged_without_being_decoded(tmp_path: Pat
 def test_annotations() -> None:
     def annotate(old: Any, new: Any) -> tuple[str, str] | None:
         annotation = annotation_for(old, new, 1, lambda node_id: f"name of {node_id}")
-        return None if annotation is None else (annotation.what, annotation.text)
+        return None if annotation is None else (annotation.kind, annotation.text)
 
     web = service(spec=service_spec(replicas=2))
     assert annotate(None, web) == ("release", "revision 1")
@@ -250,12 +250,12 @@ def test_requests_by_protocol_and_revision_are_stored_and_recent(tmp_path: Path)
     async def query(manager: Manager) -> None:
         now_s = manager.env.wall() // SECOND_NS
         for scope, name in (
-            (HistoryOf.PROTOCOLS, "a.org sse"),
-            (HistoryOf.REVISIONS, "web revision 7"),
+            (HistoryScope.PROTOCOLS, "a.org sse"),
+            (HistoryScope.REVISIONS, "web revision 7"),
         ):
             response = await manager.query(scope, "web")
             requests = response.series[0]
             assert (requests.name, requests.points.count(2.0)) == (name, 1)
-            assert response.first_s + (len(requests.points) - 1) * STEP_S > now_s - 7
+            assert response.first_at_s + (len(requests.points) - 1) * STEP_S > now_s - 7
 
     run(tmp_path, report, query)

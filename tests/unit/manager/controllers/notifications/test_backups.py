@@ -25,7 +25,7 @@ SERIES = BackupSeries(id="s", volume="data", node_id=NODE.id, policy=BackupPolic
     [
         ({"error": "the dump failed", "error_detail": "canary"}, "failed", State.SUPPRESSED),
         ({"overdue_at_ns": 1}, "is overdue", State.SUPPRESSED),
-        ({"damaged_at_ns": 1}, "is corrupt", State.FAILING),
+        ({"corrupt_at_ns": 1}, "is corrupt", State.FAILING),
     ],
 )
 def test_problems(fields: dict[str, Any], problem: str, without_node: State) -> None:

@@ -247,7 +247,7 @@ def test_names_in_different_namespaces_do_not_conflict() -> None:
 
 
 def request(number: int) -> IdempotencyRecord:
-    return IdempotencyRecord(id=f"r{number}", method="m", answer=b"a")
+    return IdempotencyRecord(id=f"r{number}", method="m", response=b"a")
 
 
 def test_idempotency_records_are_limited_by_count() -> None:
@@ -264,7 +264,7 @@ def test_idempotency_records_are_limited_by_size() -> None:
     database = Database()
     response = b"a" * (REQUESTS_BYTES_LIMIT // 4)
     for number in range(6):
-        large = IdempotencyRecord(id=f"r{number}", method="m", answer=response)
+        large = IdempotencyRecord(id=f"r{number}", method="m", response=response)
         database.apply(number + 1, write(large))
     assert [row.id for row in database.tables.all(IdempotencyRecord)] == ["r2", "r3", "r4", "r5"]
     database.tables.check_invariants()
@@ -296,7 +296,7 @@ def test_busy_user_cannot_evict_other_users_from_audit_log(
     database = Database()
     callers = ["adam", "adam", *["dora"] * 30, "eve", *["dora"] * 30]
     for number, caller in enumerate(callers):
-        row = IdempotencyRecord(id=f"r{number}", method="m", answer=b"", caller=caller)
+        row = IdempotencyRecord(id=f"r{number}", method="m", response=b"", caller=caller)
         database.apply(number + 1, write(row))
     retained = [(row.caller, row.version) for row in database.tables.all(AuditEntry)]
     assert retained[:2] == [("adam", 1), ("adam", 2)]

@@ -45,7 +45,7 @@ def test_a_snapshot_empties_the_window() -> None:
 def test_idempotency_records_are_not_retained() -> None:
     window = ChangeWindow()
     window.add(1, commit(1))
-    record = IdempotencyRecord(id="r", method="m", answer=b"x" * 2000)
+    record = IdempotencyRecord(id="r", method="m", response=b"x" * 2000)
     for version in (2, 3):
         window.add(version, [Change(version, WatchAction.CREATE, record, None)])
     assert window.retained() == window.since(0) == commit(1)

@@ -268,14 +268,14 @@ async def test_damage_is_reported_and_starts_a_new_repository(leader: Leader) ->
     (snapshot,) = leader.snapshots.values()
     snapshot.is_intact = False
     await leader.back_up(check=True)
-    assert [row.is_damaged for row in leader.backups] == [True, False]
-    assert leader.health.is_damaged
+    assert [row.is_corrupt for row in leader.backups] == [True, False]
+    assert leader.health.is_corrupt
     await leader.back_up()
     assert leader.backups[0].repository != leader.backups[1].repository
     assert not leader.health.reason
     leader.snapshots.clear()
     await leader.back_up()
-    assert [row.is_damaged for row in leader.backups] == [False, True, False]
+    assert [row.is_corrupt for row in leader.backups] == [False, True, False]
 
 
 @with_leader

@@ -130,7 +130,7 @@ def test_names_grant_labels_only_until_the_cluster_is_resumed() -> None:
 
 
 def test_operations_in_progress_do_not_continue() -> None:
-    job = JobStatus(runs=(Run(number=1, revision=1, wanted=1, started_ns=1),))
+    job = JobStatus(runs=(Run(number=1, revision=1, desired=1, started_at_ns=1),))
     tx = restore(
         service(spec=service_spec(mode=ServiceMode.REPLICATED_JOB), job=job),
         replace(VOLUME, lock=VolumeLock(operation_id="r1", activity="restored")),

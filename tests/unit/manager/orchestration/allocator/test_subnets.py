@@ -13,7 +13,7 @@ def network_with_subnets(name: str, owner: str, *subnets: str) -> Network:
     first, *more = subnets
     spec = NetworkSpec(name=name)
     row = Network(id=NetworkId(name), name=name, spec=spec, vni=1, subnet=first, owner=owner)
-    return replace(row, more_subnets=tuple(more))
+    return replace(row, extra_subnets=tuple(more))
 
 
 def test_network_expansion_is_limited_per_owner() -> None:
@@ -27,7 +27,7 @@ def test_network_expansion_is_limited_per_owner() -> None:
     tables.put(full)
     expanded, _ = expand_network(tables, full, None)
     assert isinstance(expanded, Network)
-    assert expanded.more_subnets == ("10.0.64.0/20",)
+    assert expanded.extra_subnets == ("10.0.64.0/20",)
     tables.put(expanded)
     last = network_with_subnets("last", "dora", "10.0.4.0/24")
     tables.put(last)

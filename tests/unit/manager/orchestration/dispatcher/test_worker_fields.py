@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from skep.api import budgets, codec
-from skep.domain.base import Struct, get_wire_fields, get_wire_name, replace, unwrap_type
+from skep.domain.base import Struct, replace, unwrap_type
 from skep.domain.filesystems import ATTRIBUTE_LIMIT_BYTES
 from skep.domain.identity import Role
 from skep.domain.messages import endpoints, execution, history, images, joining, preflight, session
@@ -57,11 +57,11 @@ CALLS: dict[str, type[Struct]] = {
     "Workers/Session": session.WorkerMessage,
     "Workers/PublishLogs": session.LogMessage,
     "Images/CheckReader": images.CheckReaderRequest,
-    "Images/Locate": images.LocateImageRequest,
+    "Images/LocateImage": images.LocateImageRequest,
     "Images/LocatePulled": images.LocatePulledRequest,
-    "Images/Needs": images.ImageNeedsRequest,
-    "Images/Report": images.ImageReport,
-    "History/Report": history.HistoryReport,
+    "Images/GetImageNeeds": images.GetImageNeedsRequest,
+    "Images/ReportImage": images.ImageReport,
+    "History/ReportHistory": history.HistoryReport,
     "ExecutionWorkers/RunExec": execution.ExecWorkerMessage,
     "Endpoints/Follow": endpoints.NetproxyMessage,
 }
@@ -80,7 +80,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "ProbeArrival": {MATCHED: "number", VALIDATED: "source", SCALAR: "is_full_size"},
     "BecomeManagerRequest": {VALIDATED: "public_key control_address raft_address"},
     "RenewRequest": {VALIDATED: "public_key storage_key"},
-    "LeaveRequest": {SCALAR: "is_forced", NESTED: "machine"},
+    "LeaveRequest": {SCALAR: "force", NESTED: "machine"},
     "GetOwnNodeRequest": {},
     "WorkerMessage": {NESTED: "register heartbeat statuses image volume paths metrics"},
     "RegisterRequest": {
@@ -94,7 +94,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         DERIVED: "hostname",
         VALIDATED: "address os arch cpu_nano memory_bytes engines plane",
         # Structured attributes, such as ports and keys, are validated by their parser.
-        BOUNDED: "notes disk_problem disk_warning",
+        BOUNDED: "attributes disk_problem disk_warning",
         SCALAR: "is_engine_disk_full",
         NESTED: "mesh",
     },
@@ -106,11 +106,11 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "state counter start_bound_ns volumes",
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id check_error",
-        SCALAR: "since_ns exit_code pid is_healthy has_image_check memory_kills memory_killed_ns "
-        "is_exit_unobserved is_ready is_leader awaits_readiness",
+        SCALAR: "since_ns exit_code pid is_healthy has_image_check memory_kills "
+        "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness",
         NESTED: "cause",
     },
-    "Cause": {VALIDATED: "code facts"},
+    "Cause": {VALIDATED: "code details"},
     "ImageResponse": {
         MATCHED: "request_id",
         VALIDATED: "digest",
@@ -132,18 +132,18 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "CheckReaderRequest": {VALIDATED: "certificate", MATCHED: "digest repository login"},
     "LocateImageRequest": {MATCHED: "digest"},
     "LocatePulledRequest": {MATCHED: "digest"},
-    "ImageNeedsRequest": {MATCHED: "references"},
-    "ImageReport": {MATCHED: "digest", BOUNDED: "problem", SCALAR: "needs_room"},
-    "HistoryReport": {SCALAR: "now_s", NESTED: "moments"},
-    "Moment": {VALIDATED: "at_s", NESTED: "readings details"},
-    "Reading": {SCALAR: "subject values", BOUNDED: "service name"},
-    "ExecAnswer": {NESTED: "header output"},
+    "GetImageNeedsRequest": {MATCHED: "references"},
+    "ImageReport": {MATCHED: "digest", BOUNDED: "problem", SCALAR: "needs_space"},
+    "HistoryReport": {SCALAR: "now_s", NESTED: "batches"},
+    "SampleBatch": {VALIDATED: "at_s", NESTED: "samples details"},
+    "Sample": {SCALAR: "subject values", BOUNDED: "service name"},
+    "ExecWorkerMessage": {NESTED: "header output"},
     "ExecHeader": {MATCHED: "format cluster_id node_id stream_id"},
     "ExecOutput": {
         RELAYED: "stream data exit_code problem is_partial is_end acknowledged",
         NESTED: "usage push",
     },
-    "UsageReport": {RELAYED: "wall_ns time_ns processors", NESTED: "usage"},
+    "UsageReport": {RELAYED: "wall_ns time_ns cpus", NESTED: "usage"},
     "TaskUsage": {
         RELAYED: "cpu_ns memory_bytes working_set_bytes memory_limit_bytes pids read_bytes "
         "written_bytes received_bytes sent_bytes throttled_ns"
@@ -172,14 +172,17 @@ FIELDS: dict[str, dict[Rule, str]] = {
     },
     "PathReport": {NESTED: "failures", VALIDATED: "unlisted"},
     "PathCheck": {NESTED: "results", RELAYED: "problems"},
-    "PathResult": {MATCHED: "peer_id", VALIDATED: "port", SCALAR: "transport state is_heard"},
+    "PathResult": {MATCHED: "peer_id", VALIDATED: "port", SCALAR: "transport state is_received"},
     "NetproxyApplied": {SCALAR: "version", RELAYED: "errors"},
     "Diagnosis": {
-        MATCHED: "question_id",
-        RELAYED: "node_id plane held_version applied_version problems differences facts warnings",
-        NESTED: "answer paths exchange",
+        MATCHED: "query_id",
+        RELAYED: "node_id plane held_version applied_version problems differences details warnings",
+        NESTED: "resolution paths exchange",
     },
-    "NameAnswer": {RELAYED: "name kind network service addresses why sharing", NESTED: "probes"},
+    "NameResolution": {
+        RELAYED: "name kind network service addresses reason sharing",
+        NESTED: "probes",
+    },
     "Probe": {RELAYED: "task_id node_id address latency_ns error"},
     "ReadBlobRequest": {
         VALIDATED: "image digest offset",
@@ -195,8 +198,8 @@ def collect_fields(annotation: Any, fields: dict[str, list[str]]) -> None:
     if not (isinstance(annotation, type) and issubclass(annotation, Struct)):
         for argument in typing.get_args(annotation):
             collect_fields(argument, fields)
-    elif get_wire_name(annotation) not in fields:
-        fields[get_wire_name(annotation)] = sorted(annotation.__struct_encode_fields__)
+    elif annotation.__name__ not in fields:
+        fields[annotation.__name__] = sorted(annotation.__struct_fields__)
         for field in msgspec.structs.fields(annotation):
             collect_fields(field.type, fields)
 
@@ -280,8 +283,8 @@ def wrap(path: Path, value: Any) -> Any:
 
 
 def get_budget_key(kind: type[Struct], attribute: str) -> tuple[str, str]:
-    """Return the wire names of a message and one of its fields."""
-    return get_wire_name(kind), dict(get_wire_fields(kind))[attribute]
+    """Return the names of a message and one of its fields."""
+    return kind.__name__, attribute
 
 
 def test_every_message_of_a_worker_has_a_budget() -> None:
@@ -341,10 +344,10 @@ def test_budgets_are_well_above_what_agents_send() -> None:
         (BATCH_LIMIT, fields["StatusBatch"]["reports"].items),
         (ERROR_LIMIT, fields["TaskStatus"]["error"].length),
         (ANONYMOUS_VOLUMES_LIMIT, fields["TaskStatus"]["volumes"].items),
-        (ATTRIBUTE_LIMIT_BYTES, fields["NodeDescription"]["notes"].length),
+        (ATTRIBUTE_LIMIT_BYTES, fields["NodeDescription"]["attributes"].length),
         (session.START_IDS_LIMIT, fields["MachineClaim"]["start_ids"].items),
-        (MAX_BATCHES_PER_REPORT, fields["HistoryReport"]["moments"].items),
-        (max(map(len, history.MEASURES.values())), fields["Reading"]["values"].items),
+        (MAX_BATCHES_PER_REPORT, fields["HistoryReport"]["batches"].items),
+        (max(map(len, history.MEASURES.values())), fields["Sample"]["values"].items),
         (LINE_BYTES, fields["LogLine"]["text"].length),
         (PIECE_BYTES, fields["BlobData"]["data"].length),
     ):

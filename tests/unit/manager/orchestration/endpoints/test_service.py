@@ -276,10 +276,10 @@ def test_contested_netproxy_that_does_not_respond_is_disconnected() -> None:
         await asyncio.sleep(1.0)
         server.handle_duplicates(CopyVerdict(contested=(NodeId("n1"),)))
         await asyncio.sleep(1.0)
-        (ping,) = (update.question for update in alive.messages(EndpointUpdate) if update.question)
+        (ping,) = (update.query for update in alive.messages(EndpointUpdate) if update.query)
         assert ping.is_ping
         response = Diagnosis(
-            question_id=ping.id,
+            query_id=ping.id,
             node_id=NodeId("n1"),
             plane="",
             held_version=1,

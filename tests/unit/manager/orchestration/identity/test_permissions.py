@@ -30,7 +30,7 @@ from skep.runtime.env import Stream, real_env
 
 CLUSTER = ClusterId("c1")
 # Services that agents serve, or that netproxies serve only on node-local sockets.
-ELSEWHERE = ("skep.v1.Attach/", "skep.v1.ImageNodes/")
+ELSEWHERE = ("skep.v1.Netproxy/", "skep.v1.ImageNodes/")
 # Prefix of gRPC's built-in services.
 GRPC_PREFIX = "grpc."
 
@@ -189,10 +189,10 @@ def test_permission_table_matches_purpose_of_roles() -> None:
         and not name.rpartition("/")[2].startswith(("Get", "List", "Diagnose"))
     }
     # Each call on a shared stream is authorized separately.
-    calls = {f"skep.v1.Control/{name}" for name in ("Watch", "Logs", "Show", "Calls")}
-    own = {f"skep.v1.People/{name}" for name in ("RenewUser", "CreatePageLink")}
+    calls = {f"skep.v1.Control/{name}" for name in ("Watch", "ReadLogs", "StreamCalls")}
+    own = {f"skep.v1.Users/{name}" for name in ("RenewUser", "CreateLoginLink")}
     # Resource usage and processes of tasks.
-    reads = {"skep.v1.Execution/Observe"}
+    reads = {"skep.v1.Execution/ObserveTask"}
     assert changes == calls | own | reads
     assert methods_of(Role.VIEWER) < methods_of(Role.DEPLOYER) < methods_of(Role.ADMIN)
     assert not any(
@@ -249,8 +249,10 @@ def test_denial_names_the_allowed_roles(method: str, says: str) -> None:
 
 def test_denial_lists_three_roles_with_commas() -> None:
     async def test() -> None:
-        denial = Manager(*ROWS).denial_reason(VALID_CALLERS["worker"], "skep.v1.People/GetRights")
-        assert denial.endswith("GetRights is restricted to admins, deployers and viewers")
+        denial = Manager(*ROWS).denial_reason(
+            VALID_CALLERS["worker"], "skep.v1.Users/GetPermissions"
+        )
+        assert denial.endswith("GetPermissions is restricted to admins, deployers and viewers")
 
     run(test)
 

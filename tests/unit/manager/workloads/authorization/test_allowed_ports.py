@@ -52,7 +52,7 @@ def test_privileged_ports_need_an_admins_permission(mode: PortMode, protocol: Pr
     )
     assert world.expect_denied(update_service, update_request(service)) == message
     assert world.expect_denied(deploy_stack, pruning(service)) == message
-    world.expect_denied(deploy_stack, pruning(service, is_rollback=True))
+    world.expect_denied(deploy_stack, pruning(service, rollback=True))
     world.expect_denied(deploy_stack, pruning(replace(service, name="shop_new")))
     user = change_allowed_ports(ANNA, message.split()[-1], "")
     world.as_user(deploy_stack, pruning(service), user)
@@ -96,7 +96,7 @@ def test_a_port_follows_a_rename_and_the_rollback_of_a_pruned_service() -> None:
     world.as_user(deploy_stack, pruning(publish(80, name="shop_site")))
     world.as_user(deploy_stack, pruning(spec("shop_other")))
     delete_removed_services(world)
-    world.as_user(deploy_stack, pruning(publish(80), is_rollback=True))
+    world.as_user(deploy_stack, pruning(publish(80), rollback=True))
     assert world.service("shop_web").spec.ports == publish(80).ports
 
 
@@ -110,7 +110,7 @@ def test_a_port_does_not_spread_to_other_services_or_stacks() -> None:
 
 def test_stored_job_does_not_grant_a_port() -> None:
     world, job = World(), replace(publish(22, name="shop_job"), mode=ServiceMode.REPLICATED_JOB)
-    assert "22/tcp" in world.expect_denied(deploy_stack, pruning(job, is_rollback=True))
+    assert "22/tcp" in world.expect_denied(deploy_stack, pruning(job, rollback=True))
     # Skep 0.2.0 stored such a job without a check.
     revision = next(row for row in world.tables.all(StackRevision) if row.spec.name == "shop")
     unchecked = replace(revision, spec=pruning(job).spec, is_checked=False)

@@ -14,7 +14,7 @@ from skep.domain.messages.control import DeployStackRequest, RemoveRequest
 from skep.domain.messages.files import CreateVolumeRequest, SecretView
 from skep.domain.messages.history import Annotation
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Cluster, ProcessUse
+from skep.domain.rows.objects import Cluster, ProcessPolicy
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.rows.users import User, UserRole
@@ -88,7 +88,7 @@ def test_spec_that_is_only_stored_in_a_stack_is_authorized(exists: bool) -> None
 
 
 def test_disabled_process_engine_denies_only_processes() -> None:
-    tx = begin(Cluster(id=ClusterId("c"), processes=ProcessUse.OFF), SHOP)
+    tx = begin(Cluster(id=ClusterId("c"), processes=ProcessPolicy.OFF), SHOP)
     tx.create(make_service(make_spec("shop_db")))
     writes.check_writes(tx, None, None)
     tx.create(make_service(AS_PROCESS))
@@ -97,7 +97,7 @@ def test_disabled_process_engine_denies_only_processes() -> None:
 
 
 def test_restricted_process_engine_still_allows_containers() -> None:
-    tx = begin(Cluster(id=ClusterId("c"), processes=ProcessUse.ADMINS), SHOP)
+    tx = begin(Cluster(id=ClusterId("c"), processes=ProcessPolicy.ADMINS), SHOP)
     permissions.check_service(tx, ANNA, None, make_service(WEB))
     with denied("a process without a container"):
         permissions.check_service(tx, ANNA, None, make_service(AS_PROCESS))
@@ -237,7 +237,7 @@ def test_removed_user_sees_no_digests() -> None:
 )
 def test_annotation_of_a_former_service_is_redacted(service: str, at_s: int, text: str) -> None:
     redactor = Redactor(begin(ANNA, SHOP, make_service(WEB)), CALLER)
-    annotation = Annotation(at_s=at_s, what="crash", text="output", service=service)
+    annotation = Annotation(at_s=at_s, kind="crash", text="output", service=service)
     assert redactor.apply(annotation).text == text
 
 

@@ -43,10 +43,10 @@ from skep.domain.messages.control import (
     WatchRequest,
 )
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
-from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryOf
+from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryScope
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
-from skep.domain.messages.tables import ShowRequest
+from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
@@ -103,10 +103,10 @@ READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
     ListServicesRequest: {"include_stacks": True},
     ListStackRevisionsRequest: {"stack": "bank"},
     ListTasksRequest: {"all": True},
-    GetHistoryRequest: {"of": HistoryOf.SERVICES},
+    GetHistoryRequest: {"scope": HistoryScope.SERVICES},
     GetPermissionsRequest: {"service": "bank_web"},
     PlanStackRequest: {"deploy": DeployStackRequest(request_id="", spec=BANK)},
-    ShowRequest: {"command": "service.inspect", "refs": ("bank_web",)},
+    GetTableRequest: {"command": "service.inspect", "refs": ("bank_web",)},
     WatchRequest: {"from_version": 0},
     CallBatch: {"calls": (Call(id=1, method="ListTasks", data=codec.encode(ListTasksRequest())),)},
 }
@@ -161,7 +161,7 @@ class Manager:
         await self.store.update(partial(quote_output, output=value))
         at_s = self.env.wall() // SECOND_NS
         self.history.stored.append(
-            Annotation(at_s=at_s, what=CRASH, text=value, service=service.name)
+            Annotation(at_s=at_s, kind=CRASH, text=value, service=service.name)
         )
         self.dispatcher.canary = value
         self.nodes.queries.clear()
@@ -221,7 +221,7 @@ def secret_writes(value: str) -> Iterator[tuple[str, Any]]:
     yield "CreateSecret", CreateSecretRequest(request_id="key", spec=key, stack="bank")
     for suffix in ("", "-again"):
         upload = CreateSecretRequest(request_id=f"pin{suffix}", spec=pin, stack="bank")
-        yield "CreateSecret", replace(upload, is_versioned=True)
+        yield "CreateSecret", replace(upload, versioned=True)
         login = {"name": "bank@r.io", "username": "bank", "password": value}
         yield "SetRegistry", SetRegistryRequest(request_id=f"login{suffix}", **login)
 
@@ -238,7 +238,7 @@ def guesses() -> Iterator[tuple[str, Struct]]:
             stack_spec = StackSpec(name=stack, services=services)
             deploy = DeployStackRequest(request_id=request_id, spec=stack_spec)
             yield "PlanStack", PlanStackRequest(deploy=deploy, secrets=secrets)
-    upload = CreateSecretRequest(request_id="own", spec=secrets[0], stack="shop", is_versioned=True)
+    upload = CreateSecretRequest(request_id="own", spec=secrets[0], stack="shop", versioned=True)
     yield "CreateSecret", upload
 
 
@@ -249,7 +249,7 @@ def every_call(role: Role) -> Iterator[tuple[str, Struct]]:
     request for it.
     """
     changes = attempts(TASK_ID, 0)
-    changes["skep.v1.People/RenewUser"] = RenewUserRequest(request_id="", public_key=b"")
+    changes["skep.v1.Users/RenewUser"] = RenewUserRequest(request_id="", public_key=b"")
     for method, roles in PERMISSIONS.items():
         if role not in roles or not method.startswith("skep."):
             continue
@@ -315,10 +315,10 @@ def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None
 
 def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
-    calls += " GetHistory Watch Logs Show Calls ListBackups ListRestores"
+    calls += " GetHistory Watch ReadLogs GetTable StreamCalls ListBackups ListRestores"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
         *(f"Control/{name}" for name in calls.split()),
-        *(f"Execution/{name}" for name in ("Exec", "Observe", "Volume")),
+        *(f"Execution/{name}" for name in ("Exec", "ObserveTask", "AccessVolume")),
         *("GET /tasks", "GET /tasks/{}", "GET /services", "GET /containers/{}/json"),
     }
 

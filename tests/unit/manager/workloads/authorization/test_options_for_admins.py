@@ -16,7 +16,7 @@ from skep.domain.messages.files import CreateSecretRequest, CreateVolumeRequest
 from skep.domain.options.option import Option
 from skep.domain.options.service import SERVICE, iter_admin_only_settings
 from skep.domain.options.types import TEXT
-from skep.domain.rows.objects import Cluster, ProcessUse, Volume
+from skep.domain.rows.objects import Cluster, ProcessPolicy, Volume
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
 from skep.domain.spec.service import (
     HttpRoute,
@@ -246,7 +246,7 @@ def test_fields_of_other_specs_are_reviewed_as_safe() -> None:
         NetworkSpec: "name driver subnet gateway is_internal is_attachable is_encrypted "
         "labels options",
         # An allowance for previews never exceeds the permissions of the user who deploys one.
-        StackSpec: "name services networks replicas_kept dependencies preview_allow omitted "
+        StackSpec: "name services networks preserve_replicas dependencies preview_allow omitted "
         # Ignored unless an admin deploys: see `PathProber`.
         "created_paths watch_ns local_paths",
         ConfigSpec: "name data labels is_template",
@@ -381,11 +381,11 @@ def test_cluster_setting_controls_who_may_run_processes() -> None:
     world.transact(lambda tx: tx.create(Cluster(id="c")))
     world.as_user(deploy_stack, deployment("shop", job))
 
-    def allow(use: ProcessUse) -> None:
+    def allow(use: ProcessPolicy) -> None:
         request = UpdateClusterRequest(request_id="r", processes=use)
         assert world.transact(lambda tx: update_cluster(tx, request)).processes is use
 
-    allow(ProcessUse.ADMINS)
+    allow(ProcessPolicy.ADMINS)
     changed = replace(job, task=replace(job.task, run=replace(job.task.run, args=("y",))))
     assert "a process without a container" in world.expect_denied(
         update_service, update_request(changed)
@@ -395,7 +395,7 @@ def test_cluster_setting_controls_who_may_run_processes() -> None:
     with pytest.raises(CallError, match="only admins may execute commands in task"):
         permissions.check_exec(world.tables, ANNA, row)
 
-    allow(ProcessUse.OFF)
+    allow(ProcessPolicy.OFF)
 
     def update_as_admin(tx: Transaction, spec: ServiceSpec) -> None:
         update_service(tx, update_request(spec), world.new_id)

@@ -8,7 +8,7 @@ import pytest
 
 from skep.domain.base import ClusterId, SecretId, pairs, replace
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Cluster, Object, ProcessUse, Secret
+from skep.domain.rows.objects import Cluster, Object, ProcessPolicy, Secret
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import PROCESS, NetworkUse, ServiceSpec, StackSpec
@@ -61,7 +61,7 @@ def test_labels_that_stay_inside_the_preview_are_admitted() -> None:
 
 
 def test_process_requires_an_allowance_if_deployers_may_not_run_processes() -> None:
-    cluster = Cluster(id=ClusterId("c"), default_engine=PROCESS, processes=ProcessUse.ADMINS)
+    cluster = Cluster(id=ClusterId("c"), default_engine=PROCESS, processes=ProcessPolicy.ADMINS)
     with pytest.raises(CallError, match="--allow option:x-engine"):
         admit(with_value(WEB, "task.engine", PROCESS), cluster)
 

@@ -55,17 +55,17 @@ def test_one_node_pulls_from_registry_and_others_form_a_tree() -> None:
     by_address = {
         node_address: peers
         for node_address, peers in sources(store).items()
-        if peers.first or peers.others
+        if peers.first or peers.fallbacks
     }
     assert len(by_address) == 10
     [root] = (node_address for node_address, peers in by_address.items() if not peers.first)
     for node_address, peers in by_address.items():
-        assert node_address not in (*peers.first, *peers.others)
+        assert node_address not in (*peers.first, *peers.fallbacks)
         assert node_address == root or peers.first[-1] == root
         assert len(peers.first) <= 3
     nearest = [peers.first[0] for peers in by_address.values() if peers.first]
     assert max(map(nearest.count, nearest)) == 2, "no node serves more than two peers"
-    assert sum(peers.is_keeper for peers in by_address.values()) == 2
+    assert sum(peers.is_cache_node for peers in by_address.values()) == 2
     # Adding another node does not move the existing nodes in the tree.
     assert sources(cluster(*range(11)))[root].first in ((), sources(store)[root].first)
 
@@ -87,8 +87,8 @@ def test_peer_sources_have_no_cycles() -> None:
 
 def test_single_node_has_no_peer_sources() -> None:
     alone = cluster(0, nodes=1)
-    assert pulled_sources(alone.tables, DIGEST, "n0") == PulledSources(is_keeper=True)
-    assert pulled_sources(cluster(0).tables, DIGEST, "n0").are_others
+    assert pulled_sources(alone.tables, DIGEST, "n0") == PulledSources(is_cache_node=True)
+    assert pulled_sources(cluster(0).tables, DIGEST, "n0").has_fallbacks
     assert pulled_sources(cluster(0).tables, DIGEST, "n1") == PulledSources()
 
 

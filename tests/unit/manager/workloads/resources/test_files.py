@@ -38,7 +38,7 @@ from skep.manager.workloads.resources.core.files import (
 from tests.unit.manager.api.control.memorystore import MemoryStore
 
 # Request fields for a versioned config or secret of the stack "shop".
-SHOP: dict[str, Any] = {"stack": "shop", "is_versioned": True}
+SHOP: dict[str, Any] = {"stack": "shop", "versioned": True}
 
 
 def config(
@@ -185,7 +185,7 @@ def test_labels_are_updated_in_place_if_content_is_unchanged() -> None:
 def test_versions_skip_names_of_unrelated_objects() -> None:
     store = MemoryStore()
     config(store, "shop_conf", b"1")
-    config(store, "shop_conf-2", b"1", stack="else", is_versioned=True)
+    config(store, "shop_conf-2", b"1", stack="else", versioned=True)
     assert config(store, "shop_conf", b"1", **SHOP).config.name == "shop_conf-3"
     long = "n" * 64
     assert secret(store, long, b"1", **SHOP).name == long
@@ -195,7 +195,7 @@ def test_versions_skip_names_of_unrelated_objects() -> None:
 
 def test_versioned_object_requires_valid_stack() -> None:
     with pytest.raises(Rejected, match="stack: '' is not a valid stack name"):
-        config(MemoryStore(), is_versioned=True)
+        config(MemoryStore(), versioned=True)
     with pytest.raises(Rejected, match="stack: 'no stack' is not a valid"):
         secret(MemoryStore(), stack="no stack")
 
@@ -378,7 +378,7 @@ def test_deploy_collects_unreferenced_files() -> None:
     config(store, "shop_hand", stack="shop")
     config(store, "shop_conf", b"1", **SHOP)
     secret(store, "shop_key", b"1", **SHOP)
-    config(store, "else", b"1", stack="else", is_versioned=True)
+    config(store, "else", b"1", stack="else", versioned=True)
     deploy(store, using("web", ("shop_conf",), ("shop_key",)))
     config(store, "shop_conf", b"2", **SHOP)
     deploy(store, using("web", ("shop_conf-2",), ("shop_key",)))

@@ -99,7 +99,7 @@ class QuotaApi:
 
     async def usage(self, user: str) -> Usage:
         request = codec.encode(ListUsersRequest())
-        response = await self._handlers["skep.v1.People/ListUsers"](request)
+        response = await self._handlers["skep.v1.Users/ListUsers"](request)
         usages = codec.decode(ListUsersResponse, response).usages
         return next((usage for usage in usages if usage.user == user), Usage(user=user))
 
@@ -221,7 +221,7 @@ def test_overlapping_job_runs_are_counted_in_advance(
 
 
 def test_waiting_run_is_not_counted_on_top_of_active_run() -> None:
-    active = Run(number=1, revision=1, wanted=3, started_ns=0)
+    active = Run(number=1, revision=1, desired=3, started_at_ns=0)
     job = JobStatus(runs=(active, replace(active, number=2, is_waiting=True)))
     spec = service_spec(mode=ServiceMode.REPLICATED_JOB, replicas=3)
     service = Service(id=ServiceId("s1"), name="web", spec=spec, job=job)

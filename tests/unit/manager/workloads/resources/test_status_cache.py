@@ -134,5 +134,5 @@ def test_a_scheduled_job_is_converged_once_its_next_run_is_planned() -> None:
         return service_view(tables, service(spec=spec, job=job)).is_converged
 
     assert not is_converged(JobStatus())
-    assert is_converged(JobStatus(next_ns=60))
+    assert is_converged(JobStatus(next_at_ns=60))
     assert is_converged(JobStatus(is_paused=True))

@@ -46,7 +46,7 @@ OLD, NEW = make_spec("old", DATA), make_spec("new", DATA)
 UPDATE = StackUpdate(state=UpdateState.UPDATING, revision=2, base_revision=1)
 JOB = ServiceMode.REPLICATED_JOB
 SCHEDULE = Schedule(cron="0 0 * * *")
-ACTIVE = JobStatus(runs=(Run(number=1, revision=1, wanted=1, started_ns=0),))
+ACTIVE = JobStatus(runs=(Run(number=1, revision=1, desired=1, started_at_ns=0),))
 
 
 def is_removing(view: View, name: str) -> bool:

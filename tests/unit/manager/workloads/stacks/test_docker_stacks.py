@@ -103,7 +103,7 @@ def test_scaling_creates_no_revision_and_rollback_keeps_replicas() -> None:
     client.pause()
     client.send(spec("web", "2", replicas=5))
     first_spec = revisions_of(client.store.tables, client.stack)[-1].spec
-    request = DeployStackRequest(request_id="r", spec=first_spec, is_rollback=True)
+    request = DeployStackRequest(request_id="r", spec=first_spec, rollback=True)
     client.store.transact(lambda tx: deploy_stack(tx, request, client.store.new_id))
     current = client.store.service("shop_web").spec
     assert (current.task.run.image, current.replicas) == ("web:1", 5)

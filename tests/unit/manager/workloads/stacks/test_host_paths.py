@@ -13,9 +13,9 @@ from skep.domain.identity import Caller, Identity, Role
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import (
     PROBE_ATTRIBUTE,
+    HostPathState,
     PathRequest,
     PathResponse,
-    PathState,
     PathStatus,
 )
 from skep.domain.messages.planning import PlanStackRequest
@@ -46,7 +46,7 @@ from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, task
 from tests.unit.manager.fake_raft import FakeRaft
 
-CONTENT, EMPTY, VANISHED = PathState.CONTENT, PathState.EMPTY, PathState.VANISHED
+CONTENT, EMPTY, VANISHED = HostPathState.CONTENT, HostPathState.EMPTY, HostPathState.VANISHED
 VOLUME = Mount(kind=MountKind.VOLUME, source="shop_files", target="/files")
 
 
@@ -72,7 +72,7 @@ def constrained(service: ServiceSpec, hostname: str) -> ServiceSpec:
 class Cluster(MemoryStore):
     """Three nodes. `files` maps "node:path" to a state, and other paths are missing."""
 
-    def __init__(self, files: Mapping[str, PathState] = {}, third: Node | None = None) -> None:
+    def __init__(self, files: Mapping[str, HostPathState] = {}, third: Node | None = None) -> None:
         super().__init__(docker_node("n1"), docker_node("n2"), third or docker_node("n3"))
         self.files = dict(files)
         self.responding = ["n1", "n2"] if third else ["n1", "n2", "n3"]
@@ -84,7 +84,7 @@ class Cluster(MemoryStore):
 
     def survey(self, stack: StackSpec) -> PathSurvey:
         def status(key: str) -> PathStatus:
-            return PathStatus(state=self.files.get(key, PathState.MISSING), identity=key)
+            return PathStatus(state=self.files.get(key, HostPathState.MISSING), identity=key)
 
         paths = paths_to_probe(self.tables, stack)
         return PathSurvey(
@@ -195,8 +195,8 @@ def test_missing_devices_are_rejected() -> None:
     assert "/d, the device of volume shop_files," in Cluster().reject(mounting(backed))
 
 
-@pytest.mark.parametrize("state", [VANISHED, PathState.MISSING])
-def test_vanished_path_rejects_a_change_but_not_a_repeated_deploy(state: PathState) -> None:
+@pytest.mark.parametrize("state", [VANISHED, HostPathState.MISSING])
+def test_vanished_path_rejects_a_change_but_not_a_repeated_deploy(state: HostPathState) -> None:
     cluster, service = Cluster({"n2:/srv/db": CONTENT}), mounting(bind("/srv/db"))
     cluster.submit(cluster.request(constrained(service, "n2")), NO_SURVEY)
     assert cluster.start() == "n2"

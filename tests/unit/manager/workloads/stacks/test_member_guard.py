@@ -303,7 +303,7 @@ def test_rollback_across_the_addition_is_allowed_only_until_it_completes(world: 
     world.settle()
     with pytest.raises(CallError, match="written with the hostname db-1"):
         rollback_service(world.tx, request)
-    assert "hostname db-1" in world.reject(before, is_rollback=True)
+    assert "hostname db-1" in world.reject(before, rollback=True)
 
 
 def test_rollback_does_not_return_to_an_empty_volume(world: World) -> None:

@@ -114,7 +114,7 @@ def test_started_condition_requires_a_live_task(row: Task, has_started: bool) ->
 def test_job_has_started_once_it_runs(
     state: RunState, tasks: tuple[Task, ...], has_started: bool
 ) -> None:
-    job = JobStatus(runs=(Run(number=1, revision=1, wanted=1, started_ns=0, state=state),))
+    job = JobStatus(runs=(Run(number=1, revision=1, desired=1, started_at_ns=0, state=state),))
     checker = make_checker(make_service(JOB, job=job), *tasks, condition=Condition.STARTED)
     assert (checker.wait_reason(WEB_WAITS, None) == "") is has_started
 

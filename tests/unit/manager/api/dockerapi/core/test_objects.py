@@ -283,7 +283,7 @@ def test_network(cluster: SmallCluster) -> None:
 def test_expanded_network_has_multiple_subnets(cluster: SmallCluster) -> None:
     row = cluster.tables.get(Network, "id-front")
     assert row is not None
-    expanded = replace(row, more_subnets=("10.0.16.0/20",))
+    expanded = replace(row, extra_subnets=("10.0.16.0/20",))
     obj = network_object(cluster.tables, expanded)
     assert [config["Subnet"] for config in obj["IPAM"]["Config"]] == ["10.0.1.0/24", "10.0.16.0/20"]
     assert with_prefix_length("10.0.1.3", expanded) == "10.0.1.3/24"

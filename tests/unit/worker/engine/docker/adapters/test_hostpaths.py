@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from skep.domain.messages.paths import PathState, PathStatus
+from skep.domain.messages.paths import HostPathState, PathStatus
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.stacks import HostPath
 from skep.domain.spec.storage import Mount, MountKind
@@ -55,12 +55,12 @@ def test_probe_reports_each_state(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "link").symlink_to("unmounted")
     expected = {
-        "": PathState.CONTENT,
-        "empty": PathState.EMPTY,
-        "file": PathState.CONTENT,
-        "file/child": PathState.MISSING,
-        "nothing": PathState.MISSING,
-        "link/db": PathState.VANISHED,
+        "": HostPathState.CONTENT,
+        "empty": HostPathState.EMPTY,
+        "file": HostPathState.CONTENT,
+        "file/child": HostPathState.MISSING,
+        "nothing": HostPathState.MISSING,
+        "link/db": HostPathState.VANISHED,
     }
 
     async def run() -> tuple[PathStatus, ...]:
@@ -78,7 +78,7 @@ def test_hung_path_takes_one_thread_and_hides_no_other_path(
         inspected.append(path)
         if path == "/hung":
             release.wait()
-        return PathStatus(state=PathState.EMPTY)
+        return PathStatus(state=HostPathState.EMPTY)
 
     monkeypatch.setattr(HostPaths, "inspect", inspect)
     monkeypatch.setattr(hostpaths, "PROBE_DEADLINE_S", 0.01)
@@ -87,7 +87,7 @@ def test_hung_path_takes_one_thread_and_hides_no_other_path(
         agent = new_agent(tmp_path)
         while (statuses := await agent.probe(["/hung", "/fine"]))[1] == PathStatus():
             pass
-        assert statuses[0].state is PathState.UNKNOWN
+        assert statuses[0].state is HostPathState.UNKNOWN
         await agent.probe(["/hung"])
 
     try:

@@ -467,7 +467,7 @@ def test_external_registry_cannot_expose_image_of_another_stack(
 
     async def body(images: Images, registry: Registry) -> None:
         managers = mock.AsyncMock()
-        managers.call.return_value = PulledSources(are_others=True)
+        managers.call.return_value = PulledSources(has_fallbacks=True)
         settings = ImageSettings(directory=str(tmp_path), host="", port=0, engine=engine.url)
         agent = NodeImages(new_env(), settings, managers, mock.AsyncMock())
         agent.pull_cache.info, images.offers = images.info, agent

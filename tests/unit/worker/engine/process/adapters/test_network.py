@@ -18,11 +18,11 @@ import pytest
 from skep.api import codec
 from skep.domain.base import NetworkId, NodeId, TaskId, replace
 from skep.domain.messages.attach import (
-    AttachDone,
+    AttachmentResult,
     AttachRequest,
     AttachResponse,
     DetachRequest,
-    HoldRequest,
+    HoldTasksRequest,
 )
 from skep.domain.messages.session import Assignment
 from skep.domain.options.option import with_value
@@ -62,16 +62,16 @@ class FakeNetproxy:
             async with self.changed:
                 self.requests.append(codec.decode(DetachRequest, data).task_id)
                 self.changed.notify_all()
-            return codec.encode(AttachDone(node_id=NodeId("n1")))
+            return codec.encode(AttachmentResult(node_id=NodeId("n1")))
 
         async def hold(data: bytes) -> bytes:
             async with self.changed:
-                self.requests.append(codec.decode(HoldRequest, data).task_ids)
+                self.requests.append(codec.decode(HoldTasksRequest, data).task_ids)
                 self.changed.notify_all()
-            return codec.encode(AttachDone(node_id=NodeId("n1")))
+            return codec.encode(AttachmentResult(node_id=NodeId("n1")))
 
-        calls = {"Attach": attach, "Detach": detach, "Hold": hold}
-        return Service({f"skep.v1.Attach/{name}": call for name, call in calls.items()})
+        calls = {"Attach": attach, "Detach": detach, "HoldTasks": hold}
+        return Service({f"skep.v1.Netproxy/{name}": call for name, call in calls.items()})
 
 
 def on_network(task_id: str, *command: str) -> Assignment:
