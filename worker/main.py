@@ -150,7 +150,6 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """
     mesh_location: MeshLocation | None = None
     """How other nodes reach this node. Present exactly if the cluster is a mesh."""
-    mesh: str = ""  # Ignored. Accepted for compatibility with older files.
 
 
 def main() -> None:

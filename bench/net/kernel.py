@@ -292,7 +292,6 @@ def _filter_vxlan(node: Node, nodes: Sequence[Node]) -> None:
             node_id=NodeId(other.name),
             address=other.address,
             ingress_address=f"10.255.0.{number}",
-            reports_addresses=True,
         )
         for number, other in enumerate(nodes, 2)
         if other is not node

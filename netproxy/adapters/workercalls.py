@@ -24,7 +24,6 @@ from skep.domain.messages.attach import (
     SetRouterPortsResponse,
     TrafficCount,
 )
-from skep.domain.messages.history import DETAILS
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
     RouterCounters,
@@ -99,11 +98,7 @@ def add_traffic_handler(
         codec.decode(GetTrafficRequest, data)
         found = await asyncio.to_thread(lambda: tuple(counts()))
         found += await requests.read_history() if requests else ()
-        response = GetTrafficResponse(
-            counts=tuple(count for count in found if count.subject not in DETAILS),
-            details=tuple(count for count in found if count.subject in DETAILS),
-        )
-        return codec.encode(response)
+        return codec.encode(GetTrafficResponse(counts=found))
 
     async def count_requests(data: bytes) -> bytes:
         service_ids = codec.decode(MetricsRequest, data).service_ids

@@ -209,8 +209,6 @@ class NodeNetwork:
 
     def _update(self, snapshot: ClusterSnapshot) -> None:
         """Store the snapshot, merged with the local state of attached tasks."""
-        if not self._dns.are_shared:
-            self.attached.backfill_stacks(snapshot.services)
         self._snapshot = replace(
             snapshot,
             networks=self.attached.entries(self._received_networks),

@@ -175,7 +175,6 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "HistoryReport": {"batches": Budget(items=120)},
     "SampleBatch": {
         "samples": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
-        "details": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
     },
     "Sample": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,

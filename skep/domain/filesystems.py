@@ -60,8 +60,7 @@ def describe_mounts(mountinfo: str) -> str:
 def filesystem_of(node: Node, path: str) -> Filesystem:
     """Return the kind of file system that a normalized host path is on.
 
-    All paths count as local on a node that reports no mounts, such as one running an older Skep
-    version.
+    All paths count as local on a node that reports no mounts.
     """
     kinds = {kind.value: kind for kind in Filesystem}
     longest, filesystem = "", Filesystem.LOCAL

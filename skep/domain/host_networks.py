@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 
 ADDRESSES_ATTRIBUTE = "network.addresses"
-"""The node's IPv4 addresses, separated by spaces. Agents of Skep 0.2.0 do not report it."""
+"""The node's IPv4 addresses, separated by spaces."""
 
 ROUTES_ATTRIBUTE = "network.routes"
 """The ranges that the node's machine uses apart from Skep, separated by spaces."""

@@ -64,8 +64,7 @@ def default_check(program: str, address_flag: str) -> HealthCheck:
     """Return the health check in the router's spec. `address_flag` sets the `PING` address.
 
     Agents replace this check with `PING_PROBE` (see `skep.worker.core.health`). They recognize it
-    by its value, so it must not change. It is a command because 0.2.0 agents cannot run built-in
-    probes.
+    by its value, so it must not change. It is a command so that Docker clients can read it.
     """
     return HealthCheck(
         test=("CMD", program, "healthcheck", f"--ping.entryPoint={PING}", address_flag),
@@ -94,7 +93,7 @@ def survives_drain(spec: ServiceSpec) -> bool:
 
 
 def ports_of(spec: ServiceSpec) -> tuple[int, ...]:
-    """Return the router's HTTP and HTTPS ports, or () if an older Skep version created it."""
+    """Return the router's HTTP and HTTPS ports, or () if its labels are invalid."""
     values = [lookup(spec.labels, name) or "" for name in (HTTP_PORT, HTTPS_PORT)]
     return tuple(map(int, values)) if all(map(str.isdecimal, values)) else ()
 

@@ -1,11 +1,7 @@
-"""Interprets a stack's revisions: the outcome of each, and the default target of a rollback.
-
-Outcomes are derived rather than stored, so the same rules apply to revisions from Skep 0.2.0.
-"""
+"""Interprets a stack's revisions: the outcome of each, and the default target of a rollback."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 
 from skep.domain.base import replace
@@ -13,17 +9,14 @@ from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.stacks import RevisionOutcome, StackRevision
 from skep.domain.spec.service import StackSpec
 
-# Skep 0.2.0 recorded the target of a rollback only in the note.
-_ROLLBACK_NOTE = re.compile(r"(?:automatic )?rollback to (\d+)")
-
 
 def with_outcomes(revisions: Sequence[StackRevision]) -> tuple[StackRevision, ...]:
-    """Return a stack's revisions with `outcome`, `restores` and `abandoned_at_ns` filled in.
+    """Return a stack's revisions with `outcome` and `abandoned_at_ns` filled in.
 
     Args:
         revisions: The retained revisions, latest first.
     """
-    rows = {row.number: _with_restores(row) for row in revisions}
+    rows = {row.number: row for row in revisions}
     result = []
     for row in rows.values():
         successor, abandoned_at_ns = rows.get(row.number + 1), row.abandoned_at_ns
@@ -64,11 +57,6 @@ def default_rollback_target(revisions: Sequence[StackRevision]) -> int | None:
         elif row.number < origin and not any(_is_same_release(row.spec, s) for s in excluded):
             return row.number
     return None
-
-
-def _with_restores(row: StackRevision) -> StackRevision:
-    match = None if row.restores else _ROLLBACK_NOTE.fullmatch(row.note)
-    return row if match is None else replace(row, restores=int(match[1]))
 
 
 def _origin(rows: Mapping[int, StackRevision], number: int) -> int:

@@ -37,11 +37,7 @@ NETWORK_FILESYSTEMS = frozenset(
 
 
 def volume_name_problem(name: str) -> str:
-    """Describe why a volume name is invalid, or return "" if it is valid.
-
-    Stored names also need this check, because older Skep versions did not validate expanded
-    templates.
-    """
+    """Describe why a volume name is invalid, or return "" if it is valid."""
     return "" if VOLUME_NAME.fullmatch(name) else f"{name[:80]!r} is not a valid volume name"
 
 

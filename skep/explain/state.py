@@ -41,7 +41,7 @@ PHASES = {
     Phase.RUNNING: PhaseText("busy", "Running", "running"),
     Phase.WAITING: PhaseText("", "Waiting", "waiting"),
 }
-# Sleeping is not a phase, because clients of earlier releases could not decode it.
+# Sleeping is not a phase, because it can coincide with several phases.
 _ASLEEP = {
     Phase.STARTING: ("good", "Sleeping"),
     Phase.CONVERGED: ("good", "Sleeping"),
@@ -125,7 +125,7 @@ def problem_text(problem: Problem) -> str:
     code, facts = problem.cause.code, dict(problem.cause.details)
     if code is ProblemCode.NO_ADDRESS:
         return f"no virtual IP allocated on network {facts.get('network', '?')} yet"
-    # Skep 0.2.0 stored worker-reported causes without validation.
+    # The details come from a worker.
     has_count = re.fullmatch("[0-9]{1,19}", facts.get("processes", "")) is not None
     if code is ProblemCode.PROCESSES_KILLED and problem.slots and has_count:
         return f"{problem.slots[0]}: {killed_text(int(facts['processes']))}"

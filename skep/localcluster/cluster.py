@@ -110,7 +110,7 @@ def start(
     namespaces.create(cluster, warn)
     for process in missing:
         if process.kind is core.Kind.MANAGER:
-            # Configuration written by an earlier release may be missing required settings.
+            # The configuration lists the host's routes, which may have changed.
             cluster_home.save_config(cluster, process)
         procs.start_detached(
             (

@@ -139,17 +139,9 @@ def _link_exists(name: str, namespace: str = "") -> bool:
 
 
 def _make_underlay(cluster: core.LocalCluster) -> None:
-    underlay, host_interface = _underlay(cluster), _host_interface(cluster.block)
+    underlay = _underlay(cluster)
     _run("netns", "add", underlay)
     _batch(f"link add {BRIDGE} type bridge\nlink set {BRIDGE} up\n", underlay)
-    if not _link_exists(host_interface):
-        return
-    # An earlier release started this cluster, with the bridge in the host's namespace.
-    _run("link", "delete", host_interface)
-    for port in (_port(cluster, node) for node in cluster.nodes):
-        if _link_exists(port):
-            _run("link", "set", port, "netns", underlay)
-            _run("-n", underlay, "link", "set", port, "master", BRIDGE, "up")
 
 
 def _connect_machine(cluster: core.LocalCluster) -> None:

@@ -20,7 +20,7 @@ _OPTIONS = tuple(option for option in BACKUP if option.key and "." not in option
 def read_backup(cursor: Cursor, settings: Mapping[str, Any], volumes: Volumes) -> dict[str, Any]:
     """Return the spec fields that `x-backup` sets, given the service's other `settings`.
 
-    `before` and `after` are stored as labels, which is where earlier releases read them.
+    `before` and `after` are stored as labels, so that any client can set them.
     """
     if cursor.is_scalar:
         if cursor.text().lower() not in ("false", "no", "off"):

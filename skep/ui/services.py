@@ -9,7 +9,6 @@ from skep.client.convergence import is_paused
 from skep.domain.base import pairs, replace
 from skep.domain.members import budget_of
 from skep.domain.releases import needs_steps
-from skep.domain.revisions import find_previous_release
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
@@ -48,7 +47,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     service = (await cluster.services.get(require_str(params, "ref"))).service
     revision = optional_int(params, "revision")
     revisions = await cluster.services.history(service.id)
-    target = revision or find_previous_release(service, revisions)
+    target = revision or service.previous_revision
     if target is None:
         raise BadRequest(f"{service.name} has no earlier revision")
     image = next((r.spec.task.run.image for r in revisions if r.number == target), "")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from skep.discovery.local import core
-from skep.localcluster import masquerade, namespaces
+from skep.localcluster import namespaces
 from skep.runtime.env import RandomIds
 from tests.support.dockerd import Dockerd
 from tests.support.dockerd import unavailable_reason as no_dockerd
@@ -142,21 +142,3 @@ def test_blocking_firewall_is_reported(
     assert "(chain everything of table inet own) drops forwarded traffic" in warnings
     assert f"allow outbound and return traffic for skep{BLOCK}" in warnings
     assert machine.external_source_address() == ""
-
-
-def test_cluster_started_by_earlier_release_is_reconnected(machine: Machine) -> None:
-    """The earlier release put the bridge and the nodes' ports in the host's namespace."""
-    machine.make()
-    underlay, bridge = f"skep-{BLOCK}-underlay", f"skep{BLOCK}"
-    machine.run("ip", "link", "delete", bridge)
-    machine.run("ip", "link", "add", bridge, "up", "type", "bridge")
-    machine.run("ip", "address", "add", f"172.30.{BLOCK}.254/24", "dev", bridge)
-    for node in machine.cluster.nodes:
-        port, destination = f"{bridge}-{node.name}", ("netns", machine.namespace.name)
-        machine.run("ip", "-n", underlay, "link", "set", port, *destination)
-        machine.run("ip", "link", "set", port, "master", bridge, "up")
-    machine.run("ip", "netns", "delete", underlay)
-    run_in(machine.namespace, masquerade.disable, bridge)
-    assert not machine.is_connected()
-    machine.make()
-    assert machine.is_connected()

@@ -247,7 +247,6 @@ def test_a_rolling_reboot_survives_the_leader(jobs: dict[Job, Future[Any]], job:
 
 @pytest.mark.parametrize("job", _jobs_for("vxlan-filter", *range(10)), ids=_name)
 def test_vxlan_filter_rejects_only_outsiders(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    """Seed 4 kills netproxy during the upgrade, before it has verified a translated address."""
     jobs[job].result()
 
 

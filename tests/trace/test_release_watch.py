@@ -446,13 +446,3 @@ def test_rollback_skips_a_release_whose_service_was_rolled_back(stage: Stage) ->
     deploy(stage, service("web", 3))
     assert history(stage)[1].failure == "web was rolled back manually"
     assert roll_back(stage) == 1
-
-
-def test_revisions_from_0_2_0_have_outcomes(stage: Stage) -> None:
-    for number in (1, 2, 3):
-        deploy(stage, service("web", number))
-    roll_back(stage)
-    rows = revisions_of(stage.store.tables, stage.stack())
-    old = [replace(row, restores=0, author="") for row in rows]
-    assert [row.outcome for row in with_outcomes(old)] == [row.outcome for row in history(stage)]
-    assert default_rollback_target(old) == 1

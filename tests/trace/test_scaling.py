@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from skep.cli.errors import Exit
 from skep.domain.base import replace
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.options.docker import service_from_docker, service_to_docker
-from skep.domain.rows.objects import Revision, Volume, revision_id
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.autoscale import AutoscaleSpec
@@ -66,21 +65,6 @@ def test_scaling_leaves_nothing_to_roll_back(stage: Stage) -> None:
     scale(stage, 5)
     with pytest.raises(CallError, match="no previous spec"):
         stage.roll_back("web")
-
-
-def test_rollback_skips_scaling_revision_of_previous_release(stage: Stage) -> None:
-    stage.create(spec(image="good"))
-    service = stage.update(spec(image="bad"))
-
-    def scale_with_revision(tx: Transaction) -> None:
-        scaled, id_ = replace(service.spec, replicas=4), revision_id(service.id, 3)
-        tx.update(replace(stage.service(), spec=scaled, revision=3, previous_revision=2))
-        tx.create(Revision(id=id_, service_id=service.id, number=3, spec=scaled, task_revision=2))
-
-    stage.store.commit(scale_with_revision)
-    previous = service_object(stage.store.tables, stage.service())["PreviousSpec"]
-    assert msgspec.json.decode(previous)["TaskTemplate"]["ContainerSpec"]["Image"] == "good"
-    assert stage.roll_back("web").spec == spec(image="good", replicas=4)
 
 
 def test_rollback_does_not_multiply_writers_of_a_volume(stage: Stage) -> None:

@@ -20,7 +20,6 @@ from skep.domain.messages.history import (
     HistoryReportResponse,
     Sample,
     SampleBatch,
-    create_batch,
 )
 from skep.errors import CallError
 from skep.runtime.env import Env
@@ -64,7 +63,9 @@ class Recorder:
                 continue
             at_s = self._env.wall() // SECOND_NS // STEP_S * STEP_S
             if samples:
-                self._batches.append(create_batch(at_s, samples[:READINGS_LIMIT]))
+                self._batches.append(
+                    SampleBatch(at_s=at_s, samples=tuple(samples[:READINGS_LIMIT]))
+                )
             # Request metrics are not held back, because users watch them during a release.
             has_routes = any(sample.subject in REQUEST_SUBJECTS for sample in samples)
             is_due = has_routes or len(self._batches) >= MIN_BATCHES_PER_REPORT
@@ -89,5 +90,5 @@ class Recorder:
 def select_batch(moments: Iterable[SampleBatch]) -> tuple[SampleBatch, ...]:
     """Return as many of the oldest sample batches as fit in one report."""
     first = tuple(itertools.islice(moments, MAX_BATCHES_PER_REPORT))
-    totals = itertools.accumulate(len(moment.samples) + len(moment.details) for moment in first)
+    totals = itertools.accumulate(len(moment.samples) for moment in first)
     return first[: sum(total <= REPORT_SAMPLES_LIMIT for total in totals)]

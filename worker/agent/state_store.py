@@ -30,7 +30,6 @@ from skep.worker.core.state import (
 
 log = logging.getLogger(__name__)
 
-# The file name is inherited from earlier releases.
 PATH = "ledger"
 # Record length, record checksum, and a checksum over both. Without the last, a corrupt length would
 # make the rest of the file look like a single torn record.

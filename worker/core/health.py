@@ -14,7 +14,7 @@ each task in a restart loop.
 
 The ingress router is unhealthy only after a minute without a response, because replacing a slow
 router interrupts every site on its node. The agent applies this rule, not the spec, so that it also
-covers routers from earlier releases, rollbacks and restored backups without restarting them.
+covers rollbacks and restored backups.
 """
 
 from __future__ import annotations

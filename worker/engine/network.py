@@ -212,7 +212,7 @@ class TaskNetwork:
             log.debug("traffic counted=no why=%r", error.message)
             return ()
         response = codec.decode(GetTrafficResponse, data)
-        return response.counts + response.details
+        return response.counts
 
     async def router_counters(self, service_ids: tuple[ServiceId, ...]) -> RouterCounters | None:
         """Return the ingress router's counters, or None if netproxy does not provide them."""

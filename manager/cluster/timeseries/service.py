@@ -30,7 +30,6 @@ from skep.domain.messages.history import (
     SampleBatch,
     Series,
     Subject,
-    create_batch,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
@@ -162,8 +161,7 @@ class TimeSeriesService:
 
     async def _report(self, data: bytes) -> bytes:
         if len(data) > REPORT_LIMIT_BYTES:
-            # Decoding would take too long, and a 0.2.0 agent would resend the report after an
-            # error.
+            # Decoding would take too long, and the agent would resend the report after an error.
             log.warning("history report=dropped bytes=%d", len(data))
             return codec.encode(HistoryReportResponse())
         report, caller = codec.decode(HistoryReport, data), current_caller.get()
@@ -294,12 +292,12 @@ def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, 
     for batch in report.batches[-HOUR_S // STEP_S :]:
         samples = tuple(
             sample
-            for sample in batch.samples + batch.details
+            for sample in batch.samples
             if len(sample.service) + len(sample.name) <= NAME_LIMIT
         )
         at_s = batch.at_s - shift
         if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
-            batches.append(create_batch(at_s // STEP_S * STEP_S, samples))
+            batches.append(SampleBatch(at_s=at_s // STEP_S * STEP_S, samples=samples))
     return tuple(batches)
 
 

@@ -173,12 +173,6 @@ class DnsClient:
     async def _send_changes(self) -> None:
         async with self._lock:
             connection = await self._ensure_connected()
-            if not connection.has_scope_resolvers and any(
-                listen.scope.resolvers for listen in self._scopes.values()
-            ):
-                # Replacing the process interrupts DNS briefly, so an upgrade alone does not do it.
-                await connection.stop_process(END_DEADLINE_S)
-                connection = await self._ensure_connected()
             zones, scopes, version = self._zones, self._scopes, self._version
             if zones is None:
                 return

@@ -51,7 +51,6 @@ class DnsConnection:
         self.pid: int = _CREDENTIALS.unpack(raw)[0]  # PID of the listening process
         self._control: ControlClient[Response] = ControlClient(connected, protocol.RESPONSES)
         self.lost = self._control.lost
-        self.has_scope_resolvers = False
         self.close = self._control.close
 
     @staticmethod
@@ -92,9 +91,7 @@ class DnsConnection:
 
     async def hello(self) -> Welcome:
         """Perform the handshake, and return the process's protocol version and PID."""
-        welcome = await self.call(Hello(protocol.FORMAT), Welcome)
-        self.has_scope_resolvers = welcome.has_scope_resolvers
-        return welcome
+        return await self.call(Hello(protocol.FORMAT), Welcome)
 
     async def stop_process(self, deadline_s: float) -> None:
         """Tell the process to exit, and wait until it has closed all its sockets.

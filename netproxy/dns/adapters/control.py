@@ -98,7 +98,7 @@ class ControlServer:
         match request:
             case Hello(format):
                 log.info("control=connected format=%d", format)
-                return Welcome(FORMAT, os.getpid(), has_scope_resolvers=True)
+                return Welcome(FORMAT, os.getpid())
             case SetNetworks():
                 return self._set_networks(request)
             case SetScopes():

@@ -80,8 +80,6 @@ class Welcome(Struct, frozen=True, tag=True):
 
     format: int
     pid: int
-    has_scope_resolvers: bool = False
-    """Whether the process supports `Scope.resolvers`. Releases up to 0.2.0 do not."""
 
 
 class ScopeError(Struct, frozen=True):

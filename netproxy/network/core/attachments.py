@@ -72,16 +72,6 @@ class Attachments:
         self.by_task[request.task_id] = attached
         return attached
 
-    def backfill_stacks(self, services: Mapping[ServiceId, ServiceEndpoints]) -> None:
-        """Backfill the stack of tasks attached by an older Skep version.
-
-        Their DNS zones are reassigned accordingly.
-        """
-        for attached in tuple(self.by_task.values()):
-            service = services.get(attached.request.service_id)
-            if service is not None and service.stack and not attached.request.stack:
-                self.add(replace(attached.request, stack=service.stack), attached.networks)
-
     def drop(self, task_ids: Iterable[TaskId]) -> bool:
         """Remove tasks, and return whether any of them was attached."""
         return any([self.by_task.pop(task_id, None) is not None for task_id in task_ids])

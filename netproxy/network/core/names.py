@@ -187,10 +187,7 @@ class _Network:
         return bool(self._stack) and not any(names.own for names in self._names.values())
 
     def _is_relevant(self, service_id: ServiceId, service: ServiceEndpoints | None) -> bool:
-        """Return whether a service has or had records in this zone.
-
-        A service's stack never changes, even if an older manager omits it from an update.
-        """
+        """Return whether a service has or had records in this zone."""
         is_own = service is not None and service.stack == self._stack
         return not self._stack or is_own or service_id in self._names
 

@@ -9,8 +9,6 @@ from skep.domain.rows.datapaths import PathTransport
 from skep.netproxy.core.probes import PathKey, ProbeTarget
 from skep.netproxy.core.snapshot import ClusterSnapshot
 
-FALLBACK_TASKS_LIMIT = 2
-
 
 def list_targets(snapshot: ClusterSnapshot, own_id: NodeId) -> Iterator[ProbeTarget]:
     """Yield this node's paths.
@@ -25,13 +23,9 @@ def list_targets(snapshot: ClusterSnapshot, own_id: NodeId) -> Iterator[ProbeTar
         return
     peers = [n for n in snapshot.nodes.values() if n.node_id != own_id and n.ingress_address]
     transport = PathTransport.MESH if ingress.is_encrypted else PathTransport.VXLAN
-    # The firewall of a 0.2.0 node may drop all probes, but tasks have no firewall.
-    has_old_peers = any(not peer.mtu for peer in peers)
-    tasks = _list_serving(snapshot, {ingress.network_id}) if has_old_peers else {}
     for peer in peers:
-        fallbacks = [peer.ingress_address] if peer.mtu else tasks.get(peer.node_id, [])
         key = PathKey(peer.node_id, transport)
-        yield ProbeTarget(key, peer.ingress_address, peer.mtu, (*fallbacks[:FALLBACK_TASKS_LIMIT],))
+        yield ProbeTarget(key, peer.ingress_address, peer.mtu, (peer.ingress_address,))
     encrypted = {
         network_id
         for network_id, entry in snapshot.networks.items()
@@ -45,12 +39,11 @@ def list_targets(snapshot: ClusterSnapshot, own_id: NodeId) -> Iterator[ProbeTar
                 yield ProbeTarget(key, peer.ingress_address, peer.mtu)
 
 
-def _list_serving(snapshot: ClusterSnapshot, networks: Set[NetworkId]) -> dict[NodeId, list[str]]:
-    """Return the addresses of the tasks that take traffic on some networks, by node."""
-    addresses: dict[NodeId, list[str]] = {}
-    for service in snapshot.services.values():
-        for endpoint in service.reachable:
-            for attachment in endpoint.attachments:
-                if attachment.network_id in networks:
-                    addresses.setdefault(endpoint.node_id, []).append(attachment.address)
-    return addresses
+def _list_serving(snapshot: ClusterSnapshot, networks: Set[NetworkId]) -> set[NodeId]:
+    """Return the nodes with tasks that take traffic on any of these networks."""
+    return {
+        endpoint.node_id
+        for service in snapshot.services.values()
+        for endpoint in service.reachable
+        if any(attachment.network_id in networks for attachment in endpoint.attachments)
+    }

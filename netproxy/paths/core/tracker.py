@@ -39,7 +39,6 @@ class Path:
     candidate: PathState = PathState.UNKNOWN
     """The result of the last `streak` rounds, if it differs from `state`."""
     streak: int = 0
-    has_answered_ping: bool = False
     drops_pings: bool = False
     silent_since: float | None = None
     """When the first unanswered probe was judged."""
@@ -182,7 +181,7 @@ class PathTracker:
 
     def _advance(self, now: float, path: Path, result: PathState) -> None:
         key = path.target.key
-        if result is path.state or (result is PathState.DEAD and not _must_respond(path)):
+        if result is path.state:
             path.streak = 0
             self._undecided.pop(key, None)
             return
@@ -242,15 +241,8 @@ def _record_signal(now: float, path: Path, signal: Signal, result: PathState) ->
     if result is not PathState.DEAD:
         path.silent_since = path.heard_at = None
         path.drops_pings = not signal & (Signal.FULL | Signal.SMALL)
-        path.has_answered_ping |= not path.drops_pings
     elif path.silent_since is None:
         path.silent_since = now
-
-
-def _must_respond(path: Path) -> bool:
-    """Return whether silence shows a failed path, rather than a firewall that drops probes."""
-    is_unfiltered = path.target.key.transport is PathTransport.WIREGUARD
-    return is_unfiltered or bool(path.target.fallbacks) or path.has_answered_ping
 
 
 def _is_decided(now: float, path: Path) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import re
@@ -36,28 +35,18 @@ def script(options: CompletionOptions) -> None:
 
 
 def complete(options: CompleteOptions) -> None:
-    """Print the completions for a command line, or nothing on error.
-
-    Scripts from earlier releases pass an object kind instead, and get the names of that kind.
-    """
+    """Print the completions for a command line, or nothing on error."""
     # Suppress library output, which would corrupt the user's command line.
     with (
         open(os.devnull, "w") as devnull,
         contextlib.redirect_stderr(devnull),
         contextlib.suppress(Exception, SystemExit),
     ):
-        first, *words = options.words
-        if first == "--":
-            from skep.cli.completion.candidates import candidates
-            from skep.cli.parser import command_line
+        from skep.cli.completion.candidates import candidates
+        from skep.cli.parser import command_line
 
-            completions = candidates(command_line.root_parser(), words, names)
-        else:
-            parser = argparse.ArgumentParser(add_help=False)
-            for flag in ("--cluster", "--context", "--managers-address"):
-                parser.add_argument(flag)
-            parser.add_argument("of", nargs="?")
-            completions = names(first, NameQueryOptions(**vars(parser.parse_args(words))))
+        # The first word is "--".
+        completions = candidates(command_line.root_parser(), options.words[1:], names)
         print("".join(f"{completion}\n" for completion in completions), end="")
 
 

@@ -41,9 +41,6 @@ from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
 
-# Stability period for new services. Most startup failures occur within this time.
-NEW_SERVICE_S = 1.0
-
 
 def deploy(options: StackDeployOptions) -> None:
     """Create or update a stack, and wait for it to converge."""
@@ -216,11 +213,8 @@ async def report_and_wait(
         # Only updated services extend the timeout, because new services have no tasks to replace.
         changed = [service for service in services if service.name in response.updated]
         limits = await service_wait.compute_limits(cluster, options.timeout, changed)
-        # Managers from earlier releases do not monitor new services.
-        is_watched = response.stack.update is not None or not response.created
-        stable_s = 0.0 if is_watched else NEW_SERVICE_S
         view = await stack_wait.wait(
-            cluster, response.stack, limits, stable_s=stable_s, quiet=options.quiet, deploy=response
+            cluster, response.stack, limits, stable_s=0.0, quiet=options.quiet, deploy=response
         )
         if response.removed and not view.awaiting_promotion:
             removed = {name: name for name in response.removed}

@@ -7,6 +7,9 @@ from skep.cli.parser.stack import StackListOptions, StackWaitOptions
 from skep.cli.views import shown
 from skep.client import Cluster
 
+# Stability period for new services. Most startup failures occur within this time.
+NEW_SERVICE_S = 1.0
+
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: StackListOptions) -> None:
@@ -18,7 +21,6 @@ async def ls(cluster: Cluster, options: StackListOptions) -> None:
 async def wait(cluster: Cluster, options: StackWaitOptions) -> None:
     """Wait until a stack has converged on its latest deploy."""
     from skep.cli.cluster import service_wait, stack_wait
-    from skep.cli.commands.stack import NEW_SERVICE_S
 
     status = await cluster.stacks.status(options.ref)
     specs = [view.service.spec for view in status.services]

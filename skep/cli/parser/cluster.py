@@ -230,7 +230,6 @@ class ClusterBackupOptions(ClusterOptions):
 
     file: str
     unencrypted: bool
-    encrypt: bool
     overwrite: bool
     passphrase_file: str | None
 
@@ -260,8 +259,6 @@ def _add_backups(cluster: Subparsers) -> None:
     )
     backup.argument("file", "FILE", "file to write, or '-' for stdout")
     backup.switch("--unencrypted", "do not encrypt the backup, which contains all secrets")
-    # Encryption is now the default. The flag remains for older scripts.
-    backup.switch("--encrypt", argparse.SUPPRESS)
     backup.switch("--overwrite", "overwrite the file if it exists")
     text = "read the encryption passphrase from a file, or '-' for stdin (default: prompt)"
     backup.value("--passphrase-file", "FILE", text)

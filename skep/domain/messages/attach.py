@@ -173,8 +173,6 @@ class GetTrafficResponse(Struct, frozen=True, kw_only=True):
     """All traffic counters of this node."""
 
     counts: tuple[TrafficCount, ...] = ()
-    details: tuple[TrafficCount, ...] = ()
-    """Counters by protocol and revision. Release 0.2.0 would reject them in `counts`."""
 
 
 class AttachmentResult(Struct, frozen=True, kw_only=True):

@@ -56,8 +56,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """Whether the task is a stack's container that has not passed its health check yet."""
     name_rank: int = 0
     """For a task that does not serve traffic, its rank among such tasks of its slot, from 1. The
-    slot's names resolve to its serving tasks, or else to the lowest rank. If it is 0, as with older
-    managers, the task has names only while it accepts traffic.
+    slot's names resolve to its serving tasks, or else to the lowest rank. It is 0 for serving
+    tasks, and for one-off runs, which have no names.
     """
     is_dormant: bool = False
     """Whether the task is on a lost node or is not allowed to start yet."""
@@ -179,8 +179,6 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """See `MTU_ATTRIBUTE`. 0 if the node does not report it."""
     other_addresses: tuple[str, ...] = ()
     """Further addresses from which the node may send VXLAN packets."""
-    reports_addresses: bool = False
-    """False if `other_addresses` is unknown, because the node or the manager runs Skep 0.2.0."""
 
 
 class NetworkQuery(Struct, frozen=True, kw_only=True):
@@ -402,7 +400,6 @@ def project_node(node: Node) -> NodeEntry | None:
         other_addresses=tuple(
             address for address in parse_addresses(reported or "") if address != description.address
         ),
-        reports_addresses=reported is not None,
     )
 
 

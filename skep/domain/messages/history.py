@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from skep.domain.base import Struct
 
@@ -28,9 +28,7 @@ class Subject(enum.Enum):
     REVISION = "revision"
 
 
-DETAILS = (Subject.PROTOCOL, Subject.REVISION)
-"""The subjects that break down a host's requests. Release 0.2.0 cannot decode them."""
-REQUEST_SUBJECTS = (Subject.HOST, *DETAILS)
+REQUEST_SUBJECTS = (Subject.HOST, Subject.PROTOCOL, Subject.REVISION)
 _REQUEST_MEASURES = (
     "requests",
     "errors",
@@ -68,17 +66,6 @@ class SampleBatch(Struct, frozen=True, kw_only=True):
 
     at_s: int
     samples: tuple[Sample, ...] = ()
-    details: tuple[Sample, ...] = ()
-    """Samples by protocol and revision. Release 0.2.0 would reject them in `samples`."""
-
-
-def create_batch(at_s: int, samples: Sequence[Sample]) -> SampleBatch:
-    """Return a batch that has each sample in the field for its subject."""
-    return SampleBatch(
-        at_s=at_s,
-        samples=tuple(sample for sample in samples if sample.subject not in DETAILS),
-        details=tuple(sample for sample in samples if sample.subject in DETAILS),
-    )
 
 
 class HistoryReport(Struct, frozen=True, kw_only=True):

@@ -38,7 +38,7 @@ class Blob(Struct, frozen=True, kw_only=True):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the digest and size are well-formed. Skep 0.2.0 did not validate them."""
+        """Whether the digest and size are well-formed."""
         return is_digest(self.digest) and 0 <= self.size_bytes <= BLOB_LIMIT_BYTES
 
 
@@ -72,7 +72,7 @@ class Image(Object, frozen=True, kw_only=True):
     @property
     def size_bytes(self) -> int:
         """The compressed size."""
-        return sum(blob.size_bytes for blob in self.blobs if blob.is_valid)
+        return sum(blob.size_bytes for blob in self.blobs)
 
     @property
     def reference(self) -> str:

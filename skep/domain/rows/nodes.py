@@ -31,9 +31,7 @@ SUBNETS_LIMIT = 8
 """Maximum number of subnets per network."""
 
 MTU_ATTRIBUTE = "network.mtu"
-"""The MTU of the interface that carries overlay traffic. A node that reports it also responds to
-path probes regardless of its firewall.
-"""
+"""The MTU of the interface that carries overlay traffic."""
 
 NO_ENCRYPTION = "none"
 
@@ -136,10 +134,7 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
 
     @property
     def ip_address(self) -> str:
-        """The `address` for use by other machines, or "" if it is invalid.
-
-        Skep 0.2.0 stored addresses without validating them.
-        """
+        """The `address` for use by other machines, or "" if it is invalid."""
         return self.address if is_plain_ip(self.address) else ""
 
     @property
@@ -187,9 +182,7 @@ class Machine(Struct, frozen=True, kw_only=True):
 
     address: str = ""
     fingerprint: str = ""
-    """A hash of the hardware ID and the state directory's inode. Skep 0.2.0 agents do not report
-    it.
-    """
+    """A hash of the hardware ID and the state directory's inode."""
     start_id: str = ""
     """Identifies the latest start of the agent."""
     boot_id: str = ""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.address import is_plain_ip
-from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, lookup, replace
+from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, lookup
 from skep.domain.rows.objects import Object
 
 POOL_ID = "storage"
@@ -21,7 +20,7 @@ PROGRAM_ATTRIBUTE = "storage.program"
 
 UNCONFINED_ATTRIBUTE = "storage.unconfined"
 """Explains how other nodes could compromise this node through GlusterFS, and how to prevent it.
-Absent if GlusterFS is confined, and on Skep 0.2.0 nodes.
+Absent if GlusterFS is confined.
 """
 
 
@@ -30,11 +29,6 @@ class Brick(Struct, frozen=True, kw_only=True):
 
     node_id: NodeId
     address: str
-
-    @property
-    def is_valid(self) -> bool:
-        """Whether other nodes may use the address. Skep 0.2.0 did not validate addresses."""
-        return is_plain_ip(self.address)
 
 
 class LostBrick(Struct, frozen=True, kw_only=True):
@@ -113,26 +107,6 @@ class StorageDirective(Struct, frozen=True, kw_only=True):
     members: tuple[Brick, ...] = ()
     """The addresses of all nodes in the cluster. Sent only to storage nodes."""
     round: int = 0
-
-    def without_invalid_addresses(self) -> StorageDirective | None:
-        """Return a copy with only valid addresses, or None if no brick has a valid address.
-
-        Reports refer to bricks by position, so an invalid brick is kept and given the address of a
-        valid brick. Such a directive has no coordinator: nodes mount and serve the volume, but do
-        not reconfigure it until the managers have replaced the brick.
-        """
-        valid = [brick for brick in self.bricks if brick.is_valid]
-        if self.bricks and not valid:
-            return None
-        return replace(
-            self,
-            bricks=tuple(
-                brick if brick.is_valid else replace(brick, address=valid[0].address)
-                for brick in self.bricks
-            ),
-            coordinator_id=self.coordinator_id if len(valid) == len(self.bricks) else None,
-            members=tuple(member for member in self.members if member.is_valid),
-        )
 
 
 _REPORT = re.compile(r"applied (\d{1,18}), checked (\d{1,18})(?:, behind: ([\d ]{1,18}))?")

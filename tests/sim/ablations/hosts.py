@@ -21,13 +21,10 @@ def _stub(owner: object, name: str, result: object = None) -> Callable[[pytest.M
 
 HOSTS = {
     "the VXLAN filter stays open for unverified nodes": Ablation(
-        _stub(Senders, "_is_unknown", False), "vxlan-filter", SEEDS, ("cuts a working path",)
+        _stub(Senders, "open_reason", ""), "vxlan-filter", SEEDS, ("cuts a working path",)
     ),
     "an open VXLAN filter stays open after a restart": Ablation(
         _stub(vxlan_table, "is_open", False), "vxlan-filter", SEEDS, ("cuts a working path",)
-    ),
-    "a lost node does not keep the VXLAN filter open": Ablation(
-        _stub(Senders, "set_lost"), "vxlan-filter", SEEDS, ("outsiders are still accepted",)
     ),
     "rejected VXLAN packets cause new challenges": Ablation(
         _stub(Senders, "request_recheck"), "vxlan-filter", SEEDS, ("nodes are still rejected",)

@@ -52,7 +52,6 @@ def make_node(number: int) -> NodeEntry:
         name=f"w{number}",
         address=f"192.168.0.{number}",
         ingress_address=f"10.0.0.{number}",
-        reports_addresses=True,
     )
 
 
@@ -111,7 +110,7 @@ class FilterTable:
 
 
 class SimHost:
-    """A machine on which an earlier release has set up the networks, without a filter.
+    """A machine with running networks, on which the filter's table has been flushed.
 
     Attributes:
         locked: Sysctls that cannot be written.

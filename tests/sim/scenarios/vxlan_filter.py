@@ -1,4 +1,4 @@
-"""A node gets its VXLAN filter in an upgrade. Other nodes then join, upgrade, fail and leave.
+"""netproxy starts after its VXLAN filter was flushed. Other nodes then join, fail and leave.
 
 Nodes send from their advertised address, from a second address, or through a router that translates
 it. The filter must never cut a working path, even if netproxy is killed, and must eventually reject
@@ -20,17 +20,15 @@ from tests.sim.environment.world import Violation, World
 
 ADVERTISED, SECOND, TRANSLATED = SUBNETS = ("192.168.0", "192.168.1", "198.51.100")
 OUTSIDER, SWARM_VNI = "203.0.113.66", 4097
-EVENTS = ("join", "join", "join", "upgrade", "upgrade", "leave", "restart", "reroute", "outage")
-# A node of 0.2.0 that drops pings can keep the filter open for two retry delays of 60 s.
-SETTLED_WITHIN_S = 140
+EVENTS = ("join", "join", "join", "leave", "restart", "reroute", "outage")
+# More than the longest retry delay of 60 s.
+SETTLED_WITHIN_S = 80
 
 
 @dataclass
 class _Peer:
     number: int
     subnet: str
-    is_old: bool
-    """Whether it runs Skep 0.2.0, and reports only its advertised address."""
     is_working: bool = False
     """Whether its packets must be accepted."""
     is_lost: bool = False
@@ -43,13 +41,11 @@ class _Peer:
     @property
     def entry(self) -> NodeEntry:
         node = make_node(self.number)
-        if self.is_old:
-            return replace(node, reports_addresses=False)
         return replace(node, other_addresses=(f"{SECOND}.{self.number}",))
 
 
 async def vxlan_filter(world: World) -> None:
-    """Upgrade the node, and then apply the events in random order."""
+    """Start netproxy, and then apply the events in random order."""
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         run, rng = _Run(world, SimHost(world, patch)), world.rng("events")
         world.always(run.check_paths)
@@ -88,9 +84,7 @@ class _Run:
             self._publish()
             await asyncio.sleep(0.1)
             # A new node with a translated address has no working path until it is verified.
-            peer.is_working = peer.is_old or peer.subnet != TRANSLATED
-        elif event == "upgrade":
-            peer.is_old = False
+            peer.is_working = peer.subnet != TRANSLATED
         elif event == "leave":
             self.peers.remove(peer)
             self.outsiders.append(peer.source)
@@ -99,7 +93,7 @@ class _Run:
         elif event == "outage":
             # The node fails before it is verified, and later returns.
             peer = self._add_peer(self.rng.choice(SUBNETS))
-            peer.is_old = peer.is_lost = True
+            peer.is_lost = True
             self._publish()
             await self.settle()
             peer.is_lost = False
@@ -125,10 +119,9 @@ class _Run:
         raise Violation(problem)
 
     def _add_peer(self, subnet: str) -> _Peer:
-        is_old = self.rng.random() < 0.4
-        # In an upgrade, the filter tolerates only one lost ping for a node of the current release.
-        drops = self.rng.randint(0, 3 if is_old else 1)
-        self.peers.append(_Peer(next(self.numbers), subnet, is_old, pings_to_drop=drops))
+        # While it is open, the filter tolerates only one lost ping for each node.
+        drops = self.rng.randint(0, 1)
+        self.peers.append(_Peer(next(self.numbers), subnet, pings_to_drop=drops))
         return self.peers[-1]
 
     def _publish(self) -> None:

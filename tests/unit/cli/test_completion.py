@@ -233,51 +233,50 @@ def test_aliases_are_not_offered() -> None:
 # ------------------------------------------------------------------------------- names
 
 
-def names(shell: Shell, *words: str) -> list[str]:
-    assert main(["__complete", *words]) == 0
-    out, err = shell.capsys.readouterr()
-    assert err == ""
-    return list(out.split())
+def names(kind: str, of: str | None = None) -> list[str]:
+    options = NameQueryOptions(cluster=None, context=None, managers_address=None, of=of)
+    return list(completion.names(kind, options))
 
 
 def test_resource_names_are_listed(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
-    assert names(shell, "services") == ["shop_clock", "shop_web"]
-    assert names(shell, "scale") == ["shop_clock=", "shop_web="]
-    assert names(shell, "nodes") == ["m1", "w1", "w2", "w3"]
-    assert names(shell, "stacks") == ["shop"]
+    assert names("services") == ["shop_clock", "shop_web"]
+    assert names("scale") == ["shop_clock=", "shop_web="]
+    assert names("nodes") == ["m1", "w1", "w2", "w3"]
+    assert names("stacks") == ["shop"]
     tasks = ["shop_clock.1", "shop_web.1", "shop_web.2", "shop_web.3"]
-    assert names(shell, "tasks") == tasks
-    assert names(shell, "networks") == ["ingress", "shop_default"]
+    assert names("tasks") == tasks
+    assert names("networks") == ["ingress", "shop_default"]
     for task in tasks:
         assert shell.skep(f"service logs {task}") == 0
     assert shell.skep("service update shop_web --env-add A=1") == 0
     shell.capsys.readouterr()
-    assert names(shell, "revisions", "shop_web") == ["2", "1"]
-    assert names(shell, "revisions", "nope") == names(shell, "revisions") == []
-    assert names(shell, "contexts") == ["default"]
-    assert names(shell, "clusters") == []
+    assert names("revisions", "shop_web") == ["2", "1"]
+    assert names("revisions", "nope") == names("revisions") == []
+    assert names("contexts") == ["default"]
+    assert names("clusters") == []
 
 
 def test_name_with_shell_metacharacters_is_not_offered(shell: Shell) -> None:
     shell.cluster.put(shell.cluster.node("w1"), name="$(reboot)")
-    assert names(shell, "nodes") == ["m1", "w2", "w3"]
+    assert names("nodes") == ["m1", "w2", "w3"]
 
 
 @pytest.mark.parametrize(
     "words",
     [
         (),
-        ("frobs",),
-        ("services", "--cluster=nope"),
-        ("services", "--context=nope"),
-        ("services", "--managers-address=nowhere"),
-        ("services", "--unknown"),
-        ("processes",),
+        ("--", "frobs", ""),
+        ("--", "service", "ps", "--cluster", "nope", ""),
+        ("--", "service", "ps", "--context", "nope", ""),
+        ("--", "service", "ps", "--managers-address", "nowhere", ""),
+        ("--", "local", "kill", ""),
     ],
 )
 def test_errors_are_silent(shell: Shell, words: tuple[str, ...]) -> None:
-    assert names(shell, *words) == []
+    assert shell.skep("service create --name web -d -- serve") == 0
+    assert main(["__complete", *words]) == 0
+    assert shell.capsys.readouterr() == ("", "")
 
 
 def test_completion_does_not_wait_for_an_unresponsive_manager(tmp_path: Path) -> None:
@@ -290,8 +289,7 @@ def test_completion_does_not_wait_for_an_unresponsive_manager(tmp_path: Path) ->
                 "-m",
                 "skep.cli.main",
                 "__complete",
-                "services",
-                f"--managers-address=127.0.0.1:{port}",
+                *("--", "service", "ps", "--managers-address", f"127.0.0.1:{port}", ""),
             ],
             capture_output=True,
             timeout=60,
@@ -304,34 +302,34 @@ def test_cached_names_are_offered_if_no_manager_responds(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
-    assert names(shell, "services") == ["shop_clock", "shop_web"]
+    assert names("services") == ["shop_clock", "shop_web"]
     # Expire the cache so that a manager is queried first.
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
     shell.cluster.transport.down.update(ADDRESSES)
-    assert names(shell, "services") == ["shop_clock", "shop_web"]
-    assert names(shell, "scale") == []
+    assert names("services") == ["shop_clock", "shop_web"]
+    assert names("scale") == []
     # A query that hangs is abandoned.
     monkeypatch.setattr(completion, "_query_names", lambda *_: threading.Event().wait())
-    assert names(shell, "services") == ["shop_clock", "shop_web"]
+    assert names("services") == ["shop_clock", "shop_web"]
 
 
 def test_cached_names_of_a_removed_cluster_are_not_offered(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
-    assert names(shell, "nodes") != []
+    assert names("nodes") != []
 
     def raise_not_found(_: NameQueryOptions) -> None:
         raise OperationError("there is no cluster 'default'")
 
     monkeypatch.setattr(session, "access", raise_not_found)
-    assert names(shell, "nodes") == []
+    assert names("nodes") == []
 
 
 def test_new_names_are_offered_once_the_cache_expires(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert names(shell, "stacks") == []
+    assert names("stacks") == []
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
-    assert names(shell, "stacks") == ["shop"]
+    assert names("stacks") == ["shop"]

@@ -491,12 +491,15 @@ def test_names_are_completed(shell: Shell) -> None:
     shell.skep("registry login -u me -p pw reg.example.com")
     add_volume(shell, "data")
     for kind, name in (
-        ("configs", "conf"),
-        ("secrets", "key"),
-        ("registries", "reg.example.com"),
-        ("volumes", "data"),
+        ("config", "conf"),
+        ("secret", "key"),
+        ("registry", "reg.example.com"),
+        ("volume", "data"),
     ):
-        assert shell.skep(f"__complete {kind}") == 0
+        assert (
+            shell.skep(f"__complete -- {kind} {'logout' if kind == 'registry' else 'rm'} {name[0]}")
+            == 0
+        )
         assert shell.out == f"{name}\n"
 
 

@@ -40,7 +40,7 @@ def test_all_settings_are_read() -> None:
     )
 
 
-def test_hooks_alone_produce_the_spec_of_earlier_releases() -> None:
+def test_hooks_alone_set_only_labels() -> None:
     spec = read("{before: sync}")
     assert (spec.backup, spec.labels) == (None, (("skep.backup.before", "sync"),))
 

@@ -67,7 +67,6 @@ class AgentProcess:
             "node_id": "w1",
             "cluster_id": "cluster",
             "address": "127.0.0.1",
-            "mesh": "127.0.0.1:1",  # Only older configuration files have this key.
             "identity": str(identities_in(directory).make(Role.WORKER, "w1")),
             "data_dir": str(directory / "agent"),
             "tasks_dir": str(directory / "tasks"),

@@ -1,10 +1,8 @@
-"""Tests for the command that applies a role change, under its current and 0.2.0 names."""
+"""Tests for the command that applies a role change."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -32,12 +30,3 @@ def test_agent_removes_the_manager_and_reports_a_failed_promotion(machine: Layou
     assert not machine.config_file(MANAGER).exists()
     assert not machine.manager_state.exists()
     assert "skep join --help" in asyncio.run(_set_role(NodeRole.MANAGER))
-
-
-def test_command_of_a_0_2_0_agent_still_works(machine: Layout) -> None:
-    command = (sys.executable, "-P", "-m", "skep.cli.machine.main")
-    subprocess.run((*command, "worker"), check=True)
-    assert not machine.config_file(MANAGER).exists()
-    failed = subprocess.run((*command, "manager"), capture_output=True, text=True, check=False)
-    assert failed.returncode == 1
-    assert "skep join --help" in failed.stderr.splitlines()[-1]

@@ -40,7 +40,7 @@ class NeedChecker:
         """Return the uses of each image, given its references. An unneeded image maps to [].
 
         Raises:
-            Retryable: No manager responds, or the managers run an earlier version.
+            Retryable: No manager responds.
         """
         references = tuple(sorted({name for names in images.values() for name in names}))
         needed: tuple[NeededImage, ...] = ()

@@ -21,7 +21,6 @@ import contextlib
 import logging
 import os
 import re
-import shutil
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
@@ -53,10 +52,7 @@ class BlobStore:
         self._sources = root / "sources"
 
     def prepare(self) -> None:
-        """Create the directories and migrate blobs stored by Skep 0.2.0.
-
-        Raises OSError on failure.
-        """
+        """Create the directories. Raises OSError on failure."""
         markers = (self._pushed, self._granted, self._sources)
         for directory in (
             self._files.blobs,
@@ -66,27 +62,6 @@ class BlobStore:
             *markers,
         ):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._migrate_logins(self._files.root / "logins")
-
-    def _migrate_logins(self, logins: Path) -> None:
-        """Migrate the per-image markers that Skep 0.2.0 wrote to logins/LOGIN/HASH.
-
-        The `images/` directory does not need to be migrated.
-        """
-        if not logins.exists():
-            return
-        for login in _files(logins):
-            granted = self._granted / login.name
-            granted.mkdir(exist_ok=True)
-            for image in _digests(login):
-                for blob in self.pulled(image):
-                    # Grant access only to blobs that exist. Otherwise, a manifest could claim a
-                    # blob that another scope stores later.
-                    if (self._files.blobs / _hash(blob.digest)).exists():
-                        mark(granted, blob.digest)
-            _sync(granted)
-        _sync(self._granted)
-        shutil.rmtree(logins)
 
     def check_space(self, size: int) -> None:
         """Raise NoSpace if the disk cannot hold `size` more bytes."""

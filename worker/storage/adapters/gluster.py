@@ -3,9 +3,9 @@
 The GlusterFS processes outlive the agent, because tasks need the mount. The desired state comes
 from the managers, and is persisted so that the node can start without them.
 
-The processes are sandboxed unless the admin has opted out. Processes started by 0.2.0 keep running
-unconfined until the machine restarts, because only the admin knows when it is safe to interrupt a
-replica.
+The processes are sandboxed unless the admin has opted out. If the admin opts in again, they keep
+running unconfined until the machine restarts, because only the admin knows when it is safe to
+interrupt a replica.
 """
 
 from __future__ import annotations
@@ -61,7 +61,6 @@ NOT_MOUNTED = "cannot mount GlusterFS; see /var/log/glusterfs"
 OPTED_OUT = "confine_storage is false in its agent.json"
 NEEDS_RESTART = "it was started unconfined; restart the machine"
 CANNOT_RESTART = "it was started unconfined and would fail to restart"
-OLD_MANAGERS = "it uses the node's key until all managers are upgraded"
 PERIOD_S = 0.1
 INITIAL_HEAL_DELAY_S, MAX_HEAL_DELAY_S = 4.0, 60.0
 # Margin for file timestamps, which have the resolution of a kernel tick.
@@ -155,10 +154,6 @@ class Gluster:
             return ReconcileResult(
                 None, "GlusterFS is not installed; run 'apt-get install glusterfs-server'"
             )
-        # The directive may have been saved or sent by version 0.2.0.
-        if (validated := desired.without_invalid_addresses()) is None:
-            return ReconcileResult(None, "no storage node has a valid address")
-        desired = validated
         self._secure()
         report, problem = None, ""
         try:
@@ -187,7 +182,7 @@ class Gluster:
         if self._has_unconfined_programs():
             error = self._confined.find_sandbox_error()
             return f"{CANNOT_RESTART}: {error}" if error else NEEDS_RESTART
-        return OLD_MANAGERS if self.keys.uses_node_key else ""
+        return ""
 
     def _has_unconfined_programs(self) -> bool:
         has_client = _is_running(self._directory / "client.pid", str(self._mount))

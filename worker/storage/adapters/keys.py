@@ -10,7 +10,6 @@ key that Skep does not accept for anything else. Without the sandbox, GlusterFS 
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 from skep.domain.identity import IssuedIdentity
@@ -20,8 +19,6 @@ from skep.identity.adapters.credentials import replace_file
 # Roots are written first, because the new certificate may be signed by the latest root.
 EXTENSIONS = ("ca", "key", "pem")
 _END = b"-----END CERTIFICATE-----\n"
-# How often to retry the request if the managers run version 0.2.0.
-RETRY_S = 60.0
 
 
 class GlusterKeys:
@@ -35,45 +32,25 @@ class GlusterKeys:
         self._directory = directory
         self._uid = uid
         self._key = directory.with_name("key.pem")
-        self._retry_at = 0.0
 
     @property
     def exist(self) -> bool:
         """Whether GlusterFS has a key and a certificate."""
         return (self._directory / "glusterfs.pem").exists()
 
-    @property
-    def uses_node_key(self) -> bool:
-        """Whether GlusterFS has fallen back to the node's key.
-
-        This happens if the managers cannot issue a certificate for a dedicated key.
-        """
-        return _read(self._directory / "glusterfs.key") == _read(self._identity / "key.pem")
-
     def key_to_certify(self) -> bytes:
         """Return the public key (PEM) if it needs a new certificate, or b"" otherwise."""
         has_roots = _read(self._directory / "glusterfs.ca") == _read(self._identity / "ca.pem")
-        if (
-            self.exist
-            and has_roots
-            and not (self.uses_node_key and time.monotonic() > self._retry_at)
-        ):
+        if self.exist and has_roots:
             return b""
         if not self._key.exists():
             replace_file(self._key, certificates.new_key())
         return certificates.public_key(self._key.read_bytes())
 
     def accept(self, issued: IssuedIdentity) -> None:
-        """Install the certificate issued by the managers.
-
-        Managers running Skep 0.2.0 do not issue one.
-        """
+        """Install the certificate issued by the managers."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         os.chown(self._directory, self._uid, self._uid)
-        if not issued.storage:
-            self._retry_at = time.monotonic() + RETRY_S
-            write_keys(self._identity, self._directory)
-            return
         # Write the roots first, with an extra newline that the last step removes, so that an
         # interrupted update is detected.
         roots = self._directory / "glusterfs.ca"

@@ -19,7 +19,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.releases import with_preserved_fields
-from skep.domain.revisions import find_previous_release, is_same_release
+from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
@@ -292,7 +292,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         # Otherwise, a stack update would go on to release the services that depend on this one.
         return abort(tx, service, f"aborted by {author_of(tx)}")
     if number is None:
-        number = find_previous_release(service, tx.revisions_of(service.id))
+        number = service.previous_revision
     if number is None:
         raise failed_precondition(
             f"service {service.name!r} has no previous spec to roll back to; specify a revision "

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any
 
-from skep.domain.revisions import find_previous_release
 from skep.domain.rows.objects import Network, Revision, Service, Vip, revision_id
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
@@ -89,7 +88,7 @@ def host_ports(service: Service) -> tuple[Port, ...]:
 
 
 def _previous(view: View, service: Service) -> Revision | None:
-    number = find_previous_release(service, view.revisions_of(service.id))
+    number = service.previous_revision
     return None if number is None else view.get(Revision, revision_id(service.id, number))
 
 

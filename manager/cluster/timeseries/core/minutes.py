@@ -18,7 +18,6 @@ from skep.domain.messages.history import (
     Sample,
     SampleBatch,
     Subject,
-    create_batch,
 )
 
 MINUTE_S = 60
@@ -88,12 +87,8 @@ class MinuteBuffer:
         """
         accepted = []
         for batch in batches:
-            samples = [
-                sample
-                for sample in batch.samples + batch.details
-                if self._add(node, batch.at_s, sample)
-            ]
-            accepted.append(create_batch(batch.at_s, samples))
+            samples = [sample for sample in batch.samples if self._add(node, batch.at_s, sample)]
+            accepted.append(SampleBatch(at_s=batch.at_s, samples=tuple(samples)))
         return tuple(accepted)
 
     def _add(self, node: str, at_s: int, sample: Sample) -> bool:

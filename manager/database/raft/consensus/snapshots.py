@@ -177,7 +177,7 @@ class Snapshots:
             is_leader = self._engine.is_leader and self._engine.term == term
             if not is_leader or outcome.done() or not await self._links.wait_drained(peer):
                 return False
-            chunk = codec.SnapshotChunk(term, base.index, base.term, size, 0, offset, data)
+            chunk = codec.SnapshotChunk(term, base.index, base.term, size, offset, data)
             self._links.send(peer, chunk)
             offset += len(data)
         decoder.finish()

@@ -136,17 +136,12 @@ class ReadResponse(Frame, frozen=True, tag="read_response"):
 
 
 class SnapshotChunk(Frame, frozen=True, tag="snapshot_chunk"):
-    """A chunk of the snapshot file for entry (index, index_term). `size` is the whole file's size.
-
-    `crc` is always 0, because the file contains its own checksums. Releases that predate those
-    checksums expect the state's checksum here, and so reject a file that they could not read.
-    """
+    """A chunk of the snapshot file for entry (index, index_term), which has `size` bytes in all."""
 
     term: Number
     index: Number
     index_term: Number
     size: Number
-    crc: Number
     offset: Number
     data: bytes
 

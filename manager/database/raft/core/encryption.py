@@ -92,11 +92,6 @@ HEADER_BYTES = _HEADER.size + _CHECKSUM.size
 _NUMBER = struct.Struct("<Q")
 
 
-def is_encrypted(data: bytes) -> bool:
-    """Return whether a file that starts with `data` is encrypted."""
-    return data.startswith(_MAGIC)
-
-
 def parse_header(data: bytes) -> tuple[str, bytes]:
     """Return the data key ID and salt. Raises SnapshotCorrupt on a checksum mismatch."""
     header = data[: _HEADER.size]

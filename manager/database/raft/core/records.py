@@ -17,8 +17,6 @@ a journal stored as a config) is not mistaken for a real one.
 
 All records except the first of a segment are encrypted, and the first identifies the data key.
 Checksums cover the ciphertext, which distinguishes corruption from a wrong key.
-
-Format 2 was not encrypted. Format 1 was a single file, which is read as a first segment.
 """
 
 from __future__ import annotations
@@ -37,7 +35,6 @@ from skep.manager.database.raft.core.members import NO_MEMBERS, Members
 from skep.manager.database.raft.core.model import REJOIN
 
 FORMAT = 3
-OLDEST_FORMAT = 1
 
 _MAGIC = b"\xf5SKj"
 # Magic, checksum (of the following fields, the body, and the record's offset), body length, batch
@@ -91,12 +88,6 @@ class Appended(Record, frozen=True, tag="appended"):
     command: bytes
 
 
-class Truncated(Record, frozen=True, tag="truncated"):
-    """The removal of the entry at `index` and all later entries. Format 1 only."""
-
-    index: int
-
-
 class Reset(Record, frozen=True, tag="reset"):
     """Marks the entry that the log continues from. All later entries are removed.
 
@@ -112,7 +103,7 @@ class Synced(Record, frozen=True, tag="synced"):
     """A marker that all preceding records are durable."""
 
 
-AnyRecord = Opened | HardState | Appended | Truncated | Reset | Synced
+AnyRecord = Opened | HardState | Appended | Reset | Synced
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(AnyRecord)
@@ -158,7 +149,7 @@ def encode_segment(opened: Opened, bodies: Iterable[bytes], cipher: Cipher | Non
 
 
 def label(opened: Opened) -> bytes:
-    """Return a stub journal with only the format number, for releases limited to format 1."""
+    """Return the contents of the file that shows that a journal has been created."""
     return b"".join(encode_batch((encode_body(opened),), 0))
 
 
@@ -237,8 +228,6 @@ class Replay:
                 self.term, self.voted_for = term, voted_for
             case Appended(index, term, command):
                 self.log.add(LogEntry(command, index, term))
-            case Truncated(index):
-                self.log.truncate(index)
             case Reset(index, term, members):
                 self.log.continue_from(Base(index, term, members))
                 self.base_index = self.base_index or index
@@ -248,10 +237,8 @@ class Replay:
 
 def _check_owner(opened: Opened, owner: Opened) -> None:
     """Raise JournalCorrupt if the journal belongs to another node or has an unsupported format."""
-    if not OLDEST_FORMAT <= opened.format <= FORMAT:
-        raise JournalCorrupt(
-            f"unsupported format {opened.format}; this release supports up to {FORMAT}"
-        )
+    if opened.format != FORMAT:
+        raise JournalCorrupt(f"unsupported format {opened.format}; this release supports {FORMAT}")
     if (opened.cluster, opened.raft_id) != (owner.cluster, owner.raft_id):
         raise JournalCorrupt(
             f"it belongs to node {opened.raft_id} of cluster {opened.cluster!r},"

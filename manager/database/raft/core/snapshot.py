@@ -3,8 +3,6 @@
 A file is a magic number followed by chunks. Each chunk has a length, that many bytes, and a running
 checksum of all lengths and bytes so far, so it is accepted only in its original position. The first
 chunk is the entry that the log continues from, and an empty chunk ends the file.
-
-In format 1, the state was a single chunk and was sent without a header.
 """
 
 from __future__ import annotations
@@ -23,11 +21,6 @@ from skep.manager.database.raft.core.model import REJOIN
 
 _MAGIC = b"SKEPSNP2"
 _NUMBER = struct.Struct("<I")
-
-_OLD_MAGIC = b"SKEPSNP1"
-# Magic, checksum of everything that follows, index, term.
-_OLD_HEADER = struct.Struct("<8sIQQ")
-_OLD_CHECKED_FROM = 12
 
 
 class SnapshotCorrupt(Fatal):
@@ -126,21 +119,6 @@ def corrupt(reason: str) -> SnapshotCorrupt:
     return SnapshotCorrupt(f"the snapshot is corrupt: {reason}. {REJOIN}")
 
 
-def is_old(data: bytes) -> bool:
-    """Return whether a file that starts with `data` uses format 1."""
-    return data.startswith(_OLD_MAGIC)
-
-
-def decode_old(data: bytes) -> tuple[Base, bytes]:
-    """Return the base and state of a format 1 file. Raises SnapshotCorrupt if it is invalid."""
-    if len(data) < _OLD_HEADER.size:
-        raise corrupt("the file is truncated")
-    _, checksum, index, term = _OLD_HEADER.unpack_from(data)
-    if zlib.crc32(memoryview(data)[_OLD_CHECKED_FROM:]) != checksum:
-        raise corrupt("checksum mismatch")
-    return Base(index, term), data[_OLD_HEADER.size :]
-
-
 # ---------------------------------------------------------------------------------- receiving
 
 
@@ -150,7 +128,6 @@ class ReceivedSnapshot:
 
     index: int
     term: int
-    checksum: int
     data: Sequence[bytes] = field(repr=False)
 
     def parts(self) -> Iterator[bytes]:
@@ -159,9 +136,6 @@ class ReceivedSnapshot:
         Raises:
             SnapshotCorrupt: The data is invalid. This may only be detected after the last part.
         """
-        if self.data[0][: len(_MAGIC)] != _MAGIC:
-            yield from self._legacy_parts()
-            return
         decoder = Decoder()
         for data in self.data:
             for _ in decoder.feed(data):
@@ -171,20 +145,13 @@ class ReceivedSnapshot:
         if (base.index, base.term) != (self.index, self.term):
             raise corrupt(f"it ends at entry {base.index}, but {self.index} was announced")
 
-    def _legacy_parts(self) -> Iterator[bytes]:
-        """Convert the raw state and checksum sent by older Skep versions into a snapshot file."""
-        state = b"".join(self.data)
-        if zlib.crc32(state) != self.checksum:
-            raise corrupt("state checksum mismatch")
-        yield from encode(Base(self.index, self.term), (state,))
-
 
 @dataclass(slots=True)
 class ChunkAssembler:
     """A buffer that reassembles the chunks of one leader's snapshot."""
 
     limit_bytes: int
-    _head: tuple[int, int, int, int, int] | None = None
+    _head: tuple[int, int, int, int] | None = None
     _parts: list[bytes] = field(default_factory=list)
     _received: int = 0
 
@@ -194,7 +161,7 @@ class ChunkAssembler:
         Returns:
             The complete snapshot, an error message, or None if more chunks are needed.
         """
-        head = (sender, chunk.index, chunk.index_term, chunk.size, chunk.crc)
+        head = (sender, chunk.index, chunk.index_term, chunk.size)
         if chunk.offset == 0:
             self.clear()
             self._head = head
@@ -210,7 +177,7 @@ class ChunkAssembler:
             return None
         parts = self._parts
         self.clear()
-        return ReceivedSnapshot(chunk.index, chunk.index_term, chunk.crc, parts)
+        return ReceivedSnapshot(chunk.index, chunk.index_term, parts)
 
     def clear(self) -> None:
         """Drop all chunks."""

@@ -25,8 +25,8 @@ from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.runtime.env import File
 
 DIRECTORY = "raft/log"
-# The single-file journal of format 1. It now contains only the current format number; without it, a
-# release that supports only format 1 would find no journal and vote twice.
+# Marks that a journal was created. A node that mistook a lost journal for a new one could vote
+# twice.
 LABEL = "raft/journal"
 
 # After this much idle time, the journal marks the last batch as durable, so that corruption in it
@@ -126,8 +126,6 @@ class Journal:
                 f"the journal directory {disk.directory}/{DIRECTORY} is gone: entries that other "
                 f"managers rely on may be missing. {REJOIN}"
             )
-        if not files and label is not None:
-            files = [(LABEL, Segment(1))]
         replay = records.Replay(opened, self._cipher_of)
         outdated: list[Segment] = []
         for path, segment in files:
@@ -148,7 +146,6 @@ class Journal:
             await self._start_segment(self._segments[-1], replay.opened, replay.bodies)
         self._opened = msgspec.structs.replace(opened, journal=identity or self._env.ids.new_id())
         if not identity:
-            # The journal is new, or comes from a release that did not record IDs and members.
             await self._start_next_segment(
                 self._hard_state(), self.log.base_at(self.log.last_index)
             )
@@ -169,9 +166,8 @@ class Journal:
 
     # ------------------------------------------------------------------------------ encryption
 
-    def _cipher_of(self, opened: records.Opened) -> Cipher | None:
-        """Return the cipher of a segment, or None if it predates encryption."""
-        return self._keys.cipher(opened.key, opened.salt) if opened.key else None
+    def _cipher_of(self, opened: records.Opened) -> Cipher:
+        return self._keys.cipher(opened.key, opened.salt)
 
     def _encrypt_segment(
         self, opened: records.Opened, bodies: Iterable[bytes]

@@ -78,7 +78,7 @@ class SnapshotStore:
 
         Return None if there is no snapshot.
         """
-        reader = await self._open()
+        reader = await self.reader()
         if reader is None:
             return None
         decoder, loader, offset = snapshot.Decoder(), self.state.start_loading(), 0
@@ -102,7 +102,7 @@ class SnapshotStore:
             loader.add(chunk)
             await self._clock.sleep(0)
 
-    async def reader(self) -> Reader | None:
+    async def reader(self) -> DecryptingReader | None:
         """Open the snapshot for reading with decryption, or return None if there is none.
 
         Raises:
@@ -114,8 +114,6 @@ class SnapshotStore:
             return None
         try:
             header = await reader.read(0, encryption.HEADER_BYTES)
-            if not encryption.is_encrypted(header):
-                return reader  # Written by a release without encryption.
             key, salt = encryption.parse_header(header)
             return DecryptingReader(reader, key, self._keys.cipher(key, salt))
         except BaseException:
@@ -135,23 +133,13 @@ class SnapshotStore:
         await write(self._disk, self._keys, parts)
         self.index = index
 
-    async def _open(self) -> Reader | None:
-        """Open the snapshot, converting it from format 1 first if necessary."""
-        reader = await self.reader()
-        if reader is None or not snapshot.is_old(await reader.read(0, READ_BYTES)):
-            return reader
-        reader.close()
-        base, state = snapshot.decode_old(self._disk.read(PATH) or b"")
-        await write(self._disk, self._keys, snapshot.encode(base, (state,)))
-        return await self.reader()
-
     async def _reencrypt(self) -> None:
         """Re-encrypt the snapshot unless it already uses the latest data key."""
         reader = await self.reader()
         assert reader is not None, "the snapshot was already loaded"
         parts, offset = [], 0
         try:
-            if isinstance(reader, DecryptingReader) and reader.key == self._keys.latest_key_id:
+            if reader.key == self._keys.latest_key_id:
                 return
             while data := await reader.read(offset, READ_BYTES):
                 parts.append(data)

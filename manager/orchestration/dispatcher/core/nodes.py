@@ -169,7 +169,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
         round=pool.round,
         coordinator_id=next((id_ for id_ in storage_nodes if id_ not in ineligible), None),
         members=members,
-    ).without_invalid_addresses()
+    )
 
 
 def nodes_with_new_directive(

@@ -47,7 +47,7 @@ def plan_pool(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     if not pool.bricks:
         return pool
     pool = _with_losses(pool, nodes, now_ns)
-    live = [index for index, brick in enumerate(pool.bricks) if _is_live(nodes, brick)]
+    live = [index for index, brick in enumerate(pool.bricks) if is_ready(nodes, brick.node_id)]
     reports = {index: _report(nodes, pool.bricks[index]) for index in live}
     if pool.applied < pool.serial:
         is_done = any(report.applied >= pool.serial for report in reports.values())
@@ -66,11 +66,6 @@ def is_ready(nodes: Nodes, node_id: NodeId) -> bool:
     """
     node = nodes.get(node_id)
     return node is not None and node.is_responsive
-
-
-def _is_live(nodes: Nodes, brick: Brick) -> bool:
-    """Return whether a brick is usable. One with an invalid address is treated as lost."""
-    return brick.is_valid and is_ready(nodes, brick.node_id)
 
 
 def candidates(pool: StoragePool, nodes: Nodes) -> tuple[Brick, ...]:
@@ -99,7 +94,7 @@ def _with_losses(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     lost = tuple(
         LostBrick(node_id=brick.node_id, since_ns=since.get(brick.node_id, now_ns))
         for brick in pool.bricks
-        if not _is_live(nodes, brick)
+        if not is_ready(nodes, brick.node_id)
     )
     return pool if lost == pool.lost else _next_round(pool, lost=lost)
 
@@ -184,12 +179,8 @@ def problems(pool: StoragePool, nodes: Nodes) -> Iterable[str]:
     is_changing = pool.applied < pool.serial
     if is_changing:
         yield "the storage nodes are being reconfigured"
-    invalid = {brick.node_id for brick in pool.bricks if not brick.is_valid}
     for lost in pool.lost:
-        state = "is unavailable"
-        if lost.node_id in invalid:
-            state = "has an invalid storage address and is considered lost"
-        yield f"{names[lost.node_id]} {state}{_loss_outlook(pool, nodes, lost)}"
+        yield f"{names[lost.node_id]} is unavailable{_loss_outlook(pool, nodes, lost)}"
     # During a change, the reports describe the previous set of copies.
     if not is_changing:
         if _are_comparing(pool, nodes):
@@ -231,7 +222,7 @@ def _are_comparing(pool: StoragePool, nodes: Nodes) -> bool:
     return len(pool.bricks) == COPIES and any(
         _report(nodes, brick).checked != pool.round
         for brick in pool.bricks
-        if _is_live(nodes, brick)
+        if is_ready(nodes, brick.node_id)
     )
 
 

@@ -234,7 +234,7 @@ def _find(view: View, name: ImageName) -> Image | None:
 
 
 def images_at_risk(view: View, service: Service) -> tuple[Problem, ...]:
-    """Report a service's images that are missing, invalid, or at risk of being lost.
+    """Report a service's images that are missing or at risk of being lost.
 
     An image is at risk if its only copy is on a lost or drained node.
     """
@@ -243,9 +243,6 @@ def images_at_risk(view: View, service: Service) -> tuple[Problem, ...]:
         image = view.get(Image, image_id(name.repository, name.digest))
         if image is None:
             text = f"image {name.familiar} is no longer in the cluster: build and push it again"
-            problems.append(Problem(text=text))
-        elif not all(blob.is_valid for blob in image.blobs):
-            text = f"a node reported invalid blobs for image {name.familiar}: push it again"
             problems.append(Problem(text=text))
         elif (reason := _why_at_risk(view, image)) is not None:
             problems.append(Problem(text=f"the last copy of image {name.familiar} is on {reason}"))
@@ -303,7 +300,7 @@ def sources_of(view: View, digest: str, reader: str) -> ImageSources:
     addresses: dict[str, None] = {}
     for image in view.all(Image):
         if image.digest == digest:
-            blobs = tuple(blob for blob in image.blobs if blob.is_valid) or blobs
+            blobs = image.blobs or blobs
             addresses.update(dict.fromkeys(_addresses(view, image, reader)))
     if not blobs:
         raise CallError(Code.NOT_FOUND, f"image {digest} not found in the cluster")

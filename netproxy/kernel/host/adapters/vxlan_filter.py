@@ -40,10 +40,9 @@ class FilterManager:
                 verified.update(vxlan_table.read_pairs(listing, "verified"))
         # The previous process may have exited before it had verified the other nodes.
         is_open = listing is None or vxlan_table.is_open(listing)
-        self._senders = Senders(verified, is_upgrade=has_networks and is_open)
-        self._is_inherited, self._was_closed = listing is not None, not is_open
+        self._senders = Senders(verified, is_open=has_networks and is_open)
+        self._is_inherited = listing is not None
         self._vnis: frozenset[int] = frozenset()
-        self._lost: frozenset[NodeId] | None = None
         self._current: VxlanFilter | None = None
         self._challenged: list[str] = []
         self.rejected = 0
@@ -66,9 +65,6 @@ class FilterManager:
         """
         if nodes is not None:
             self._senders.set_nodes(nodes)
-            if self._was_closed and self._lost is None:
-                # The unverified nodes were lost, and no manager has reported otherwise yet.
-                self._senders.set_lost({node.node_id for node in nodes})
         elif self._is_inherited:
             return
         if not vnis and (self._vnis or self._is_inherited):
@@ -78,11 +74,8 @@ class FilterManager:
         self._write()
 
     def set_lost(self, node_ids: frozenset[NodeId]) -> None:
-        """Set the nodes that the managers have lost, which do not keep the filter open."""
-        if node_ids != self._lost:
-            self._senders.set_lost(node_ids)
-            self._write()
-            self._lost = node_ids
+        """Set the nodes that the managers have lost, which are challenged when they return."""
+        self._senders.set_lost(node_ids)
 
     def step(self, now: float) -> None:
         """Evaluate the previous challenges, and send the challenges that are due."""

@@ -1,12 +1,12 @@
 """Decides which source addresses may send VXLAN packets for Skep's networks.
 
-Nodes report their addresses, but that is not enough to keep every working path: nodes of Skep 0.2.0
-report only one, and a router between two nodes may translate it. Each node's source address is
-therefore also verified with a challenge. This is a ping over the ingress network with a random
-token, which only that node receives. The address that the token returns from is accepted.
+Nodes report their addresses, but that is not enough to keep every working path, because a router
+between two nodes may translate them. Each node's source address is therefore also verified with a
+challenge. This is a ping over the ingress network with a random token, which only that node
+receives. The address that the token returns from is accepted.
 
-The filter stays open while closing it could cut a path: until every node of Skep 0.2.0 has been
-verified or is lost and, after an upgrade, until every node has responded or missed two challenges.
+The verified addresses are stored in the filter's table. If netproxy starts and finds that the table
+was flushed, the filter stays open until every node has responded or missed two challenges.
 """
 
 from __future__ import annotations
@@ -21,13 +21,12 @@ from skep.netproxy.kernel.links.core.names import is_address
 
 # Each challenge needs a rule and a neighbor entry.
 ROUND_LIMIT = 64
-# A joining node needs a few seconds until it responds. Nodes that report their addresses are not
-# challenged after the last delay, because their firewall may drop pings.
+# A joining node needs a few seconds until it responds. Nodes are not challenged after the last
+# delay, because their firewall may drop pings.
 RETRY_DELAYS_S = (1.0, 1.0, 2.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0)
 # A rejected packet may be from a node with a new source address, but anyone can send one. Large
 # clusters wait one second per node instead.
 RECHECK_PERIOD_S = 10.0
-NAMES_SHOWN = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +40,12 @@ class Senders:
 
     Args:
         verified: The source address of each node, as verified by an earlier process.
-        is_upgrade: Whether the node's networks have been running without a filter.
+        is_open: Whether the node's networks have been running without a filter.
     """
 
-    def __init__(self, verified: Mapping[str, str], *, is_upgrade: bool) -> None:
+    def __init__(self, verified: Mapping[str, str], *, is_open: bool) -> None:
         self.verified = dict(verified)
-        self._is_upgrade = is_upgrade
+        self._is_open = is_open
         self._nodes: dict[str, NodeEntry] = {}
         self._pending: dict[str, _Pending] = {}
         self._lost: Set[NodeId] = frozenset()
@@ -65,7 +64,7 @@ class Senders:
                     self.verified.pop(key, None)
         self.verified = {key: ip for key, ip in self.verified.items() if key in self._nodes}
         self._pending = {key: state for key, state in self._pending.items() if key in self._nodes}
-        self._is_upgrade = self._is_upgrade and bool(self._pending)
+        self._is_open = self._is_open and bool(self._pending)
 
     def set_lost(self, node_ids: Set[NodeId]) -> None:
         """Set the nodes that the managers have lost. Nodes that return are challenged again."""
@@ -81,17 +80,7 @@ class Senders:
 
     def open_reason(self) -> str:
         """Return why packets from every address must still be accepted, or ""."""
-        if self._is_upgrade:
-            return "the other nodes' addresses are being verified"
-        unknown = (node for key, node in self._nodes.items() if self._is_unknown(key))
-        names = sorted(node.name for node in unknown if node.node_id not in self._lost)
-        if not names:
-            return ""
-        listed = ", ".join(names[:NAMES_SHOWN]) + (" and others" * (len(names) > NAMES_SHOWN))
-        return (
-            f"the addresses of {listed} are unknown, and pings over the ingress network get no "
-            "response; upgrade these nodes"
-        )
+        return "the other nodes' addresses are being verified" if self._is_open else ""
 
     def request_recheck(self) -> None:
         """Challenge all nodes again, because a packet was rejected."""
@@ -118,11 +107,8 @@ class Senders:
                 continue
             if source:
                 self.verified[key] = source
-            elif state.attempts < len(RETRY_DELAYS_S) or self._is_unknown(key):
-                delay_s = RETRY_DELAYS_S[min(state.attempts, len(RETRY_DELAYS_S) - 1)]
+            elif state.attempts < len(RETRY_DELAYS_S):
+                delay_s = RETRY_DELAYS_S[state.attempts]
                 self._pending[key] = _Pending(state.attempts + 1, now + delay_s)
         if sources and all(state.attempts > 1 for state in self._pending.values()):
-            self._is_upgrade = False
-
-    def _is_unknown(self, key: str) -> bool:
-        return not self._nodes[key].reports_addresses and key not in self.verified
+            self._is_open = False

@@ -295,11 +295,10 @@ class WireGuard:
     def _delete(self) -> None:
         """Delete the device, regardless of which namespace it is in.
 
-        It is normally in the tunnel namespace, but it is in the node's namespace during setup, and
-        earlier Skep versions created it in the sandbox.
+        It is normally in the tunnel namespace, but it is in the node's namespace during setup.
         """
         sandbox = self._sandbox
-        for netlink in (sandbox.tunnel, sandbox.host, sandbox.netlink):
+        for netlink in (sandbox.tunnel, sandbox.host):
             if netlink is not None and (index := messages.index_named(netlink, self._name)):
                 netlink.execute([messages.drop_link(index)], ignore=(errno.ENODEV,))
         self._driver.clean_up(self._name)

@@ -176,7 +176,7 @@ class DnsProcess:
         assert connected is not None
         self.socket = connected
         welcome = self.request(Hello(protocol.FORMAT))
-        assert welcome == Welcome(protocol.FORMAT, self.process.pid, has_scope_resolvers=True)
+        assert welcome == Welcome(protocol.FORMAT, self.process.pid)
 
     def _connect(self) -> socket.socket | None:
         assert self.process.poll() is None, "the DNS process exited"

@@ -13,14 +13,13 @@ from skep.netproxy.kernel.host.core.senders import RECHECK_PERIOD_S, ROUND_LIMIT
 from skep.netproxy.kernel.nft.core.firewall import foreign_tables
 
 
-def node(number: int, *others: str, is_old: bool = False, address: str = "") -> NodeEntry:
+def node(number: int, *others: str, address: str = "") -> NodeEntry:
     return NodeEntry(
         node_id=NodeId(f"n{number}"),
         name=f"w{number}",
         address=address or f"192.0.2.{number}",
         ingress_address=f"10.255.0.{number}",
         other_addresses=others,
-        reports_addresses=not is_old,
     )
 
 
@@ -35,7 +34,7 @@ def miss_challenges(senders: Senders, seconds: range) -> int:
 
 
 def test_reported_and_verified_addresses_are_accepted_until_the_node_is_removed() -> None:
-    senders = Senders({}, is_upgrade=False)
+    senders = Senders({}, is_open=False)
     senders.set_nodes([node(2, "198.51.100.2", "1.2.3.4 }; flush ruleset"), node(3)])
     assert not senders.open_reason()
     senders.record(0, dict.fromkeys(senders.select_due(0), "") | {"10.255.0.2": "203.0.113.9"})
@@ -44,34 +43,24 @@ def test_reported_and_verified_addresses_are_accepted_until_the_node_is_removed(
     assert senders.addresses() == {"192.0.2.3"}
 
 
-def test_filter_is_open_until_an_old_node_has_been_verified() -> None:
-    senders = Senders({}, is_upgrade=False)
-    senders.set_nodes([node(2, is_old=True), node(3)])
-    miss_challenges(senders, range(1000))
-    assert "w2 are unknown" in senders.open_reason()
-    assert senders.select_due(2000) == ["10.255.0.2"]
-    senders.record(2000, {"10.255.0.2": "203.0.113.9"})
-    assert not senders.open_reason()
-
-    restarted = Senders(senders.verified, is_upgrade=False)
-    restarted.set_nodes([node(2, is_old=True)])
-    assert not restarted.open_reason()
-    assert "203.0.113.9" in restarted.addresses()
+def test_verified_addresses_survive_a_restart() -> None:
+    senders = Senders({"10.255.0.2": "203.0.113.9"}, is_open=False)
+    senders.set_nodes([node(2)])
+    assert "203.0.113.9" in senders.addresses()
 
 
-def test_lost_old_node_keeps_the_filter_open_only_after_it_returns() -> None:
-    senders, old = Senders({}, is_upgrade=False), node(2, is_old=True)
-    senders.set_nodes([old])
-    senders.set_lost({old.node_id})
-    miss_challenges(senders, range(100))
-    assert not senders.open_reason()
+def test_lost_node_is_challenged_again_when_it_returns() -> None:
+    senders, lost = Senders({}, is_open=False), node(2)
+    senders.set_nodes([lost])
+    senders.set_lost({lost.node_id})
+    miss_challenges(senders, range(500))
+    assert senders.select_due(500) == []
     senders.set_lost(set())
-    assert senders.open_reason()
-    assert senders.select_due(100) == [old.ingress_address]
+    assert senders.select_due(500) == [lost.ingress_address]
 
 
-def test_upgrade_challenges_every_node_before_the_filter_closes() -> None:
-    senders = Senders({}, is_upgrade=True)
+def test_open_filter_challenges_every_node_before_it_closes() -> None:
+    senders = Senders({}, is_open=True)
     senders.set_nodes(node(number) for number in range(2, ROUND_LIMIT + 3))
     assert miss_challenges(senders, range(1)) == ROUND_LIMIT
     assert senders.open_reason()
@@ -80,7 +69,7 @@ def test_upgrade_challenges_every_node_before_the_filter_closes() -> None:
 
 
 def test_new_address_replaces_the_verified_one() -> None:
-    senders = Senders({}, is_upgrade=False)
+    senders = Senders({}, is_open=False)
     senders.set_nodes([node(2)])
     senders.record(0, {"10.255.0.2": "192.0.2.2"})
     senders.set_nodes([node(2, address="192.0.2.99")])
@@ -89,7 +78,7 @@ def test_new_address_replaces_the_verified_one() -> None:
 
 
 def test_rejected_packets_cause_challenges_at_a_limited_rate() -> None:
-    senders = Senders({}, is_upgrade=False)
+    senders = Senders({}, is_open=False)
     senders.set_nodes([node(2)])
     miss_challenges(senders, range(500))
     assert miss_challenges(senders, range(500, 1000)) == 0

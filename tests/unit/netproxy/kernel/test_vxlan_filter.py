@@ -43,7 +43,6 @@ def test_container_cannot_borrow_its_hosts_address() -> None:
             node_id=NodeId("n2"),
             address=target,
             ingress_address="10.255.0.2",
-            reports_addresses=True,
         )
 
         def set_up_host() -> None:
@@ -66,7 +65,6 @@ def test_node_address_is_not_accepted_from_an_engines_bridge() -> None:
             node_id=NodeId("n2"),
             address=peer_address,
             ingress_address="10.255.0.2",
-            reports_addresses=True,
         )
 
         def set_up_host() -> None:

@@ -325,10 +325,10 @@ def test_sandbox_has_no_listeners_and_tunnel_has_only_wireguard(
 
 
 @pytest.mark.parametrize("location", ["sandbox", "node"])
-def test_encrypted_device_with_wrong_underlay_is_replaced(pair: NodePair, location: str) -> None:
+def test_encrypted_device_with_wrong_underlay_is_replaced(pair: NodePair) -> None:
     eventually(pair.can_ping)
     node, name = pair.nodes[0], interface_name(VXLAN, "secret")
-    underlay = node.config.sandbox if location == "sandbox" else node.lab.path("n1")
+    underlay = node.lab.path("n1")
     wrong = Vxlan(5001, "10.255.0.2", 4789, 1375, is_encrypted=True)
     in_sandbox(pair, "ip", "link", "delete", name)
     with netns.open_namespace(node.config.sandbox) as fd:
@@ -411,17 +411,13 @@ def test_hung_wireguard_go_is_cleaned_up(pair: NodePair) -> None:
 
 
 @needs_wireguard_go
-@pytest.mark.parametrize("location", ["node", "sandbox"])
-def test_leftover_device_is_removed(pair: NodePair, location: str) -> None:
-    """It may be left by a netproxy that crashed before moving it, or by an earlier release."""
+def test_leftover_device_is_removed(pair: NodePair) -> None:
+    """It may be left by a netproxy that crashed before moving it."""
     node, name = pair.nodes[0], pair.device(0)
     run_sync(node.links.detach("t0"))
     node.networks, node.peers, node.tunnel = [], {}, None
     assert node.apply() == ()
     node.lab.command(node.lab.path("n1"), PROGRAM, name)
-    if location == "sandbox":
-        with netns.open_namespace(node.config.sandbox) as fd:
-            node.lab.run("n1", _move, name, fd)
     node.restart()
     assert node.apply() == ()
     assert name not in node.interfaces() | node.sandbox()
@@ -429,13 +425,10 @@ def test_leftover_device_is_removed(pair: NodePair, location: str) -> None:
 
 
 @needs_wireguard_go
-@pytest.mark.parametrize("location", ["node", "sandbox"])
-def test_leftover_device_is_replaced(pair: NodePair, location: str) -> None:
+def test_leftover_device_is_replaced(pair: NodePair) -> None:
     node, name = pair.nodes[0], pair.device(0)
     source = node.config.tunnel
-    with netns.open_namespace(
-        node.config.sandbox if location == "sandbox" else node.lab.path("n1")
-    ) as fd:
+    with netns.open_namespace(node.lab.path("n1")) as fd:
         run_in(source, _move, name, fd)
     node.restart()
     assert node.apply() == ()

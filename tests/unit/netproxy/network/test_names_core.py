@@ -218,21 +218,6 @@ def test_last_tasks_of_removed_stack_never_resolve_to_another_stack() -> None:
     assert stack_zone(front, "zeta") not in names.zones(TWO_STACKS)
 
 
-def test_names_are_kept_while_an_older_manager_sends_no_stacks() -> None:
-    names, front = ZoneBuilder(KernelAddressing()), FRONT.network_id
-    stacks = [(front, "zeta")]
-    old = [replace(entry, stack="") for entry in (ALPHA, ZETA)]
-    for state, addresses in (
-        (snapshot(*old), ("10.0.1.101", "10.0.1.102")),
-        (TWO_STACKS, ("10.0.1.102",)),
-        (snapshot(*old), ("10.0.1.102",)),
-    ):
-        match = lookup(names.zones(state, stacks), lookup_order([front], "zeta"), "db")
-        names.check_invariants()
-        assert match is not None
-        assert match[1].addresses == addresses
-
-
 def test_hostname_and_full_name_resolve_to_the_task() -> None:
     first = task("web", 1, front="10.0.1.11")
     second = replace(task("web", 2, front="10.0.1.12"), hostname="Rabbit-2")

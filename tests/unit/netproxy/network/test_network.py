@@ -303,19 +303,6 @@ def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespac
     run(tmp_path, steps, has_namespaces=has_namespaces)
 
 
-def test_tasks_of_an_earlier_release_get_the_stack_of_their_service(tmp_path: Path) -> None:
-    """Older agents did not send stacks. In the relay plane these tasks share a DNS address."""
-
-    async def steps(process: Process) -> None:
-        await process.apply_services()
-        await process.network.attach(request("t1", APP))
-        web = replace(stack_db("zeta", 3), service_id=ServiceId("web"), name="zeta_web")
-        await process.apply_services(stack_db("alpha", 1), stack_db("zeta", 2), web, version=2)
-        assert process.server.listens["t1"].scope.networks == ("app/zeta", APP)
-
-    run(tmp_path, steps)
-
-
 def test_diagnosis_lists_all_services_that_share_a_name(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
         await process.apply_services(stack_db("alpha", 1), stack_db("zeta", 2))

@@ -253,7 +253,7 @@ def test_names_are_scoped_to_their_network_on_both_data_planes() -> None:
     assert not zones[FRONT.network_id].records
 
 
-def test_tasks_from_an_older_manager_have_names_only_while_healthy() -> None:
+def test_tasks_without_a_rank_have_names_only_while_healthy() -> None:
     endpoints = db(task(1), task(2, "stopping"))
     others = tuple(replace(item, name_rank=0, hostname="") for item in endpoints.others)
     client = Client(replace(endpoints, others=others))

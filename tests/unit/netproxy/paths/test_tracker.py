@@ -29,17 +29,14 @@ def key(number: int, transport: PathTransport = VXLAN) -> PathKey:
 class Rounds:
     """Drives a tracker. `respond` returns what a probe results in."""
 
-    def __init__(self, peers: int, *, is_old: bool = False) -> None:
+    def __init__(self, peers: int) -> None:
         self.now = 0.0
         self.tracker = PathTracker(OWN)
         self.respond: Callable[[PathProbe], Signal] = lambda probe: Signal.FULL
         self.probes: list[PathProbe] = []
         self.tracker.set_targets(
             -tracker.NEW_PEER_GRACE_S,
-            (
-                ProbeTarget(key(n), f"a{n}", fallbacks=() if is_old else (f"a{n}",))
-                for n in range(1, peers + 1)
-            ),
+            (ProbeTarget(key(n), f"a{n}", fallbacks=(f"a{n}",)) for n in range(1, peers + 1)),
         )
 
     def run(self, count: int, period_s: float = 0.5) -> None:
@@ -108,16 +105,6 @@ def test_peer_that_drops_pings_is_healthy() -> None:
     assert not rounds.tracker.has_undecided
 
 
-def test_old_peer_fails_only_if_it_has_responded_before() -> None:
-    rounds = Rounds(2, is_old=True)
-    rounds.silence(1)
-    rounds.run(20)
-    assert not rounds.tracker.has_undecided
-    rounds.respond = lambda probe: Signal.NONE
-    rounds.run(20)
-    assert rounds.tracker.avoided == {key(2): PathState.DEAD}
-
-
 def test_new_peer_gets_time_to_apply_this_node() -> None:
     rounds = Rounds(0)
     rounds.tracker.set_targets(rounds.now, [ProbeTarget(key(1), "a1", fallbacks=("a1",))])
@@ -155,7 +142,7 @@ def endpoint(number: int) -> Endpoint:
 
 
 def build_snapshot(ingress: NetworkEntry = INGRESS) -> ClusterSnapshot:
-    """Return a cluster in which node 1 runs 0.2.0, and node 3 has no task."""
+    """Return a cluster in which node 1 has not reported its MTU, and node 3 has no task."""
     nodes = [
         NodeEntry(
             node_id=key(n).node_id,
@@ -181,7 +168,7 @@ def build_snapshot(ingress: NetworkEntry = INGRESS) -> ClusterSnapshot:
 
 def test_targets() -> None:
     assert list(list_targets(build_snapshot(), OWN)) == [
-        ProbeTarget(key(1), "a1", 0, ("in1",)),
+        ProbeTarget(key(1), "a1", 0, ("a1",)),
         ProbeTarget(key(2), "a2", 1500, ("a2",)),
         ProbeTarget(key(3), "a3", 1500, ("a3",)),
         ProbeTarget(key(1, WIREGUARD), "a1", 0),

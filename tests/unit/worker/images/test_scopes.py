@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
-import json
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,13 +14,12 @@ import pytest
 
 from skep.domain.manifest import parse_references
 from skep.domain.messages.images import ReadBlobRequest
-from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import CallError, Rejected, Retryable
 from skep.rpc.registry import RegistryError
 from skep.worker.images.adapters import pull_cache, transfers
 from skep.worker.images.adapters.store import BlobStore
-from tests.support.images import Image, digest_of, image_of, layer_of, list_of
+from tests.support.images import Image, image_of, layer_of, list_of
 from tests.support.registry import Registry, serving
 from tests.unit.worker.images import test_transfers
 from tests.unit.worker.images.test_needs import node_images
@@ -188,30 +185,3 @@ def test_engine_reads_pushed_blob_only_under_its_image_name(tmp_path: Path) -> N
                 )
 
     asyncio.run(body())
-
-
-def test_blobs_of_0_2_0_get_the_scopes_of_the_images_that_list_them(tmp_path: Path) -> None:
-    def write(path: str, data: bytes) -> None:
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).write_bytes(data)
-
-    def store_image(kind: str, login: str | None, *absent: Blob) -> Blob:
-        data = json.dumps([kind, login]).encode()
-        blob, name = Blob(digest=digest_of(data), size_bytes=len(data)), digest_of(data)[7:]
-        write(f"blobs/{name}", data)
-        write(f"{kind}/{name}", msgspec.msgpack.encode((blob, *absent)))
-        if login is not None:
-            write(f"logins/{hashlib.sha256(login.encode()).hexdigest()[:32]}/{name}", b"")
-        return blob
-
-    pushed, private = store_image("images", None), store_image("pulled", "bank@r.io")
-    public = store_image("pulled", "", *BLOBS)
-    store, blobs = BlobStore(tmp_path), (pushed, private, public)
-    store.prepare()
-    assert store.for_image(pushed.digest).missing(blobs) == [private, public]
-    assert store.for_login("r.io", "bank@r.io").missing(blobs) == [pushed]
-    assert store.for_login("r.io", "").missing(blobs) == [pushed, private]
-    # A manifest that merely referenced blobs gains no access when they arrive later.
-    push(store, "bank", CANARY)
-    store.prepare()
-    assert store.for_login("r.io", "").missing(BLOBS) == list(BLOBS)

@@ -72,12 +72,6 @@ def test_confined_glusterfs_key_is_not_a_node_identity(tmp_path: Path) -> None:
     write_identity(identity, issued, key)
     write_keys(identity, tmp_path)
     keys = GlusterKeys(identity, key_directory, os.getuid())
-    # A 0.2.0 manager responds without a storage certificate.
-    keys.accept(issued)
-    assert keys.uses_node_key
-    assert not keys.key_to_certify()
-
-    keys = GlusterKeys(identity, key_directory, os.getuid())
     for issuer in (first, authority.with_new_root(first, now_ns, ids)):
         issued = authority.issue(issuer, certificates.public_key(key), subject, now_ns)
         write_identity(identity, issued)

@@ -456,8 +456,7 @@ class DockerEngine:
         record = task.record
 
         async def send(name: str) -> None:
-            # Records from older releases store only the effective signal.
-            signal = stop_signal(name, record.image_stop_signal or record.stop_signal)
+            signal = stop_signal(name, record.image_stop_signal)
             number = parse_signal(signal, "stop_signal")
             await self._api.kill(record.container_id, str(number))
 

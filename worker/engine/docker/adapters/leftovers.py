@@ -47,8 +47,7 @@ class ContainerLeftovers:
         self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
     ) -> bool:
         if not self.tasks.listed.is_set():
-            # The anonymous volumes of containers from earlier releases are only known after a
-            # listing.
+            # Containers that have lost their record are only known after a listing.
             raise Retryable("containers have not been listed yet")
         task = self.tasks.find(task_id)
         if task is None:

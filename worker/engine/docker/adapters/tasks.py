@@ -192,7 +192,7 @@ class TaskTracker:
                 work.append(self._kill_restarted(task))
         await self._work.run_all("docker-listed", work)
         for container in listing:
-            # Records of earlier releases do not list anonymous volumes.
+            # A record that was rebuilt from a container's labels does not list its volumes.
             tracked = self._by_container.get(container["Id"])
             if tracked is not None and not tracked.record.volumes:
                 tracked.record = replace(tracked.record, volumes=generated_volumes(container))

@@ -47,8 +47,8 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     container_id: str = ""
     stop_signal: str = "SIGTERM"
     """Stop signal, unless overridden by a later stop policy."""
-    image_stop_signal: str = ""
-    """Used for stop policies without a signal. Empty in records from older releases."""
+    image_stop_signal: str = "SIGTERM"
+    """Used for stop policies without a signal."""
     stop_grace_ns: int = 0
     """Stop grace period, unless overridden by a later stop policy."""
     health: HealthCheck | None = None

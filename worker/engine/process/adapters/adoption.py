@@ -23,7 +23,6 @@ from skep.worker.engine.process.adapters import files, proc, shim
 from skep.worker.engine.process.adapters.cgroup import Cgroups
 from skep.worker.engine.process.core.launch import Tools
 from skep.worker.engine.process.core.records import (
-    ENVIRONMENT_FILE,
     EXIT_NOT_SET_UP,
     RECORD_FILE,
     RECORD_FORMAT,
@@ -60,10 +59,6 @@ def read_task(
     try:
         record = files.read_record(directory)
         if record is not None and record.task_id == task_id:
-            if not (directory / ENVIRONMENT_FILE).exists():
-                # Prepared by an earlier release. Health checks fail without this file.
-                with contextlib.suppress(OSError):
-                    files.write_environment_files(directory, record, tools)
             return record, ""
         if record is not None:
             raise files.UnreadableRecord(f"record belongs to task {record.task_id}")

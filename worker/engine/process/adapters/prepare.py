@@ -167,9 +167,9 @@ class Preparer:
         return TaskMount(target=target, device=source.device, type=source.type, options=options)
 
     def _chown_volume(self, volume: str, path: str, user: UserIds, stack: str) -> None:
-        """Transfer ownership of a volume to the stack's user, if it has a legacy owner.
+        """Transfer ownership of a volume to the stack's user, if it has a former owner.
 
-        A legacy owner is either the default user that all stacks used to share, or a previous UID
+        A former owner is either the default user of services outside stacks, or a previous UID
         of this stack, which may have been lost in a database restore.
         """
         shared_user = host.resolve_user(self.defaults.user)

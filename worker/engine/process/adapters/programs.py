@@ -43,8 +43,8 @@ _libc = ctypes.CDLL(None, use_errno=True)
 class Program(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A request to start a process.
 
-    Unknown fields are forbidden. A launcher from an earlier release must reject options that it
-    does not understand, because ignoring them could be unsafe.
+    Unknown fields are forbidden. During an upgrade, the launcher must reject options that it does
+    not understand, because ignoring them could be unsafe.
     """
 
     argv: tuple[str, ...]

@@ -22,8 +22,8 @@ from skep.domain.messages.history import (
     HistoryReport,
     HistoryScope,
     Sample,
+    SampleBatch,
     Subject,
-    create_batch,
 )
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
@@ -66,7 +66,7 @@ class Manager:
         at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        batch = create_batch(at_s, samples)
+        batch = SampleBatch(at_s=at_s, samples=tuple(samples))
         await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(batch,))))
 
     async def query(self, scope: HistoryScope, *names: str, **fields: Any) -> GetHistoryResponse:

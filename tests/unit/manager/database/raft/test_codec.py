@@ -22,7 +22,7 @@ FRAMES: tuple[codec.AnyFrame, ...] = (
     codec.TimeoutNow(4),
     codec.ReadProbe(4, 1),
     codec.ReadResponse(4, 1),
-    codec.SnapshotChunk(4, 9, 3, 5, 77, 0, b"hello"),
+    codec.SnapshotChunk(4, 9, 3, 5, 0, b"hello"),
     codec.SnapshotResponse(4, 9, installed=True),
 )
 

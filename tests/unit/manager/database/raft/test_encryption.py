@@ -137,32 +137,6 @@ def unencrypted_files() -> dict[str, bytes]:
     return files
 
 
-def test_unencrypted_directory_is_encrypted_on_first_start() -> None:
-    async def body() -> None:
-        disk = SlowDisk(unencrypted_files())
-        for _life in range(2):
-            journal, state = await open_node(disk)
-            assert (journal.term, journal.voted_for, journal.identity) == (3, 7, "its id")
-            assert [entry.index for entry in journal.log.entries] == list(range(1, 11))
-            assert state.loaded == b"4:" + PLAIN
-            LeakChecker().check(disk.files)
-
-    asyncio.run(body())
-
-
-def test_encrypted_journal_uses_format_unknown_to_older_releases() -> None:
-    async def body() -> None:
-        disk = SlowDisk()
-        await open_node(disk)
-        for path, data in disk.files.items():
-            if path == LABEL or path.startswith(DIRECTORY):
-                record = records._record_at(data, 0)
-                assert record is not None
-                assert msgspec.msgpack.decode(record[0])["format"] == 3
-
-    asyncio.run(body())
-
-
 # --------------------------------------------------------------------------------------- keys
 
 

@@ -17,7 +17,7 @@ from skep.manager.database.raft.core.members import encode
 from skep.manager.database.raft.core.model import DiskFailed, Settings, Stats
 from skep.manager.database.raft.core.records import JournalCorrupt
 from skep.manager.database.raft.storage import journal as journal_module
-from skep.manager.database.raft.storage.journal import DIRECTORY, LABEL, Journal
+from skep.manager.database.raft.storage.journal import DIRECTORY, Journal
 from skep.manager.database.raft.storage.keystore import KeyStore
 from tests.support.members import members
 from tests.unit.manager.database.raft.support import FakeEnv, SlowDisk, settle
@@ -263,30 +263,6 @@ def test_a_clean_stop_seals_the_journal() -> None:
         synced = len(b"".join(records.synced(0, harness.keys.new_cipher()[2]))) + OVERHEAD_BYTES
         # The entry is followed by a separate batch with the size of a `Synced` record.
         assert data.rindex(b"\xf5SKj") == len(data) - synced
-
-    with_journal(test)
-
-
-def test_format_1_journal_is_migrated_to_segments() -> None:
-    async def test(_: JournalHarness) -> None:
-        old = records.Opened(1, "c", 7), records.Reset(1, 0), records.Appended(2, 1, b"2")
-        data = b"".join(records.encode_batch([records.encode_body(record) for record in old], 0))
-        data += b"".join(
-            records.encode_batch([records.encode_body(records.HardState(3, 9))], len(data))
-        )
-        disk = SlowDisk({LABEL: data})
-        identities = set()
-        for _life in range(2):
-            harness = await JournalHarness(disk).open()
-            journal = harness.journal
-            assert (journal.term, journal.voted_for, journal.log.last_index) == (3, 9, 2)
-            assert len(harness.segments) == 2
-            identities.add(journal.identity)
-            # A release that only supports format 1 reads this label and refuses to start.
-            assert disk.files[LABEL] == records.label(records.Opened(records.FORMAT, "c", 7))
-            # Simulate a crash before the label was written.
-            disk.files[LABEL] = data
-        assert len(identities) == 1
 
     with_journal(test)
 

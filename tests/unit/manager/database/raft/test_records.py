@@ -14,7 +14,6 @@ from skep.manager.database.raft.core.records import (
     Replay,
     Reset,
     Synced,
-    Truncated,
 )
 
 OPENED = Opened(records.FORMAT, "c", 7)
@@ -176,7 +175,6 @@ def test_journal_embedded_in_an_entry_is_treated_as_data() -> None:
     [
         [[Appended(2, 1, b"before the beginning")]],
         [[OPENED, Appended(4, 1, b"a gap")]],
-        [[OPENED, Truncated(1)]],
         [[OPENED, OPENED]],
         [[OPENED, HardState(3, None), HardState(2, None)]],
     ],
@@ -237,13 +235,3 @@ def test_corruption_before_the_last_segment_is_always_rejected() -> None:
         corrupt[offset] ^= 0x10
         with pytest.raises(JournalCorrupt):
             read(bytes(corrupt), *rest)
-
-
-def test_format_1_journal_is_read_as_first_segment() -> None:
-    """Read a rewritten format 1 file with one additional batch."""
-    old = Opened(1, "c", 7)
-    rewritten: Batches = [[old, Reset(2, 1), Appended(3, 1, b"third")], [HardState(2, 7)]]
-    data = append_batches([*rewritten, [Truncated(3), Appended(3, 2, b"another third")]])
-    replay, size = read(records.seal(data))
-    assert size == len(records.seal(data))
-    assert summary(replay) == (2, 7, ((2, 1, b"\x01"), (3, 2, b"another third")))

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import struct
-import zlib
-
 import pytest
 
 from skep.manager.database.raft.core import snapshot
@@ -64,7 +61,7 @@ def test_chunk_is_valid_only_at_its_position() -> None:
 
 def chunks(data: bytes = FILE, index: int = 9, size: int = 30) -> list[SnapshotChunk]:
     return [
-        SnapshotChunk(5, index, 3, len(data), 0, offset, data[offset : offset + size])
+        SnapshotChunk(5, index, 3, len(data), offset, data[offset : offset + size])
         for offset in range(0, len(data), size)
     ]
 
@@ -82,9 +79,9 @@ def test_received_snapshot_is_validated_before_it_is_written() -> None:
     corrupt = bytearray(FILE)
     corrupt[50] ^= 1
     for received in (
-        ReceivedSnapshot(9, 3, 0, (bytes(corrupt),)),
-        ReceivedSnapshot(9, 3, 0, (FILE[:-1],)),
-        ReceivedSnapshot(8, 3, 0, (FILE,)),
+        ReceivedSnapshot(9, 3, (bytes(corrupt),)),
+        ReceivedSnapshot(9, 3, (FILE[:-1],)),
+        ReceivedSnapshot(8, 3, (FILE,)),
     ):
         with pytest.raises(SnapshotCorrupt):
             list(received.parts())
@@ -115,39 +112,8 @@ def test_first_chunk_restarts_assembly() -> None:
 
 def test_wrong_size_is_rejected() -> None:
     assert isinstance(ChunkAssembler(99).add(1, chunks()[0]), str)
-    too_long = SnapshotChunk(5, 9, 3, 10, 0, 0, bytes(11))
+    too_long = SnapshotChunk(5, 9, 3, 10, 0, bytes(11))
     assert isinstance(ChunkAssembler(1_000).add(1, too_long), str)
 
 
 # ---------------------------------------------------------------------------------- format 1
-
-
-def old_file(state: bytes) -> bytes:
-    """Return a snapshot file in format 1."""
-    rest = struct.pack("<QQ", 9, 3) + state
-    return b"SKEPSNP1" + struct.pack("<I", zlib.crc32(rest)) + rest
-
-
-def test_format_1_file_is_read_and_rejected_if_corrupt() -> None:
-    data = old_file(b"a state")
-    assert snapshot.is_old(data)
-    assert snapshot.decode_old(data) == (Base(9, 3), b"a state")
-    for offset in range(8, len(data)):
-        corrupt = bytearray(data)
-        corrupt[offset] ^= 0x04
-        with pytest.raises(SnapshotCorrupt):
-            snapshot.decode_old(bytes(corrupt))
-        with pytest.raises(SnapshotCorrupt):
-            snapshot.decode_old(data[:offset])
-
-
-def test_raw_state_from_older_release_is_accepted() -> None:
-    received = ReceivedSnapshot(9, 3, zlib.crc32(b"a state"), (b"a st", b"ate"))
-    assert decoded(b"".join(received.parts())) == (Base(9, 3), [b"a state"])
-    with pytest.raises(SnapshotCorrupt):
-        list(ReceivedSnapshot(9, 3, 1, (b"a st", b"ate")).parts())
-
-
-def test_older_release_rejects_snapshot_file_sent_in_place_of_raw_state() -> None:
-    """An older release expects a checksum over all bytes."""
-    assert zlib.crc32(FILE) != chunks()[0].crc

@@ -167,17 +167,3 @@ def test_reports_round_trip_through_node_attributes() -> None:
     for report in (SYNCED, StorageReport(applied=7, checked=7, behind=(0, 2))):
         assert parse_report((("storage.pool", format_report(report)),)) == report
     assert parse_report((("storage.pool", "something else"),)) == StorageReport()
-
-
-def test_a_brick_with_an_invalid_stored_address_is_reported_and_replaced() -> None:
-    pool = settled(three_synced_nodes())
-    first, second, third = pool.bricks
-    pool = replace(pool, bricks=(first, replace(second, address="--canary"), third))
-    noticed = rules.plan_pool(pool, three_synced_nodes(), NOW_NS)
-    problems = list(rules.problems(noticed, three_synced_nodes()))
-    assert "n2 has an invalid storage address and is considered lost" in problems
-    members = three_synced_nodes(
-        **{name: storage_node(name, StorageReport(checked=2)) for name in ("n1", "n3")}
-    )
-    replaced = rules.plan_pool(noticed, members, NOW_NS + noticed.replace_after_ns)
-    assert brick_nodes(replaced) == ["n1", "n4", "n3"]

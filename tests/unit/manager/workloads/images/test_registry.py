@@ -242,9 +242,3 @@ def test_deployer_can_run_and_mount_only_images_of_own_stacks() -> None:
         deploy("busybox", mounts=(Mount(kind=MountKind.IMAGE, source=bank, target="/x"),))
     with pytest.raises(CallError, match="uses image 'bank/web' of stack 'bank'"):
         deploy("busybox", pre_start=(Hook(image=bank, is_per_replica=True),))
-
-
-def test_invalid_blobs_are_excluded_from_sources() -> None:
-    valid = Blob(digest=DIGEST, size_bytes=10)
-    row = image("shop/web", blobs=(valid, Blob(digest="sha256:../marker", size_bytes=1)))
-    assert registry.sources_of(MemoryStore(row).tables, DIGEST, "n2").blobs == (valid,)

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import TaskId, decoder, encode, replace
-from skep.domain.spec.service import HealthCheck
 from skep.runtime import quarantine
 from skep.worker.engine.adapters import procfs
 from skep.worker.engine.process.adapters import proc
@@ -210,15 +209,3 @@ def test_process_that_reuses_shim_pid_is_not_reaped(tmp_path: Path) -> None:
     main = MainProcess(boot_id="", pid=1, shim_pid=pid, start_ticks=stat.start_ticks - 1)
     proc.reap_shim(main)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 9
-
-
-def test_a_task_of_an_earlier_release_can_be_probed(tmp_path: Path) -> None:
-    async def body(harness: Harness) -> None:
-        await harness.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)), ("A", "1")))
-        for name in ("environment", "fstab"):
-            (tmp_path / "t1" / name).unlink()
-        await harness.restart()
-        test = HealthCheck(test=("CMD-SHELL", 'test "$A" = 1'))
-        assert await harness.engine.probe(TaskId("t1"), test) is None
-
-    run_with_harness(tmp_path, body)

@@ -1,1 +1,0 @@
-"""Compatibility entry point for Skep 0.2.0 agents."""
