@@ -266,7 +266,6 @@ def test_name_with_shell_metacharacters_is_not_offered(shell: Shell) -> None:
     "words",
     [
         (),
-        ("--", "frobs", ""),
         ("--", "service", "ps", "--cluster", "nope", ""),
         ("--", "service", "ps", "--context", "nope", ""),
         ("--", "service", "ps", "--managers-address", "nowhere", ""),

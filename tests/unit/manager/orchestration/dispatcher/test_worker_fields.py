@@ -135,7 +135,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "GetImageNeedsRequest": {MATCHED: "references"},
     "ImageReport": {MATCHED: "digest", BOUNDED: "problem", SCALAR: "needs_space"},
     "HistoryReport": {SCALAR: "now_s", NESTED: "batches"},
-    "SampleBatch": {VALIDATED: "at_s", NESTED: "samples details"},
+    "SampleBatch": {VALIDATED: "at_s", NESTED: "samples"},
     "Sample": {SCALAR: "subject values", BOUNDED: "service name"},
     "ExecWorkerMessage": {NESTED: "header output"},
     "ExecHeader": {MATCHED: "format cluster_id node_id stream_id"},
