@@ -100,10 +100,6 @@ def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
     if commit is not None:
         with tempfile.TemporaryDirectory() as directory:
             earlier = checked_out(commit, Path(directory))
-            if "ATTACKS" not in (earlier / SCRIPT).read_text():
-                # Release 0.2.0 has only the first attack, and takes no argument to select one.
-                yield from _rows(f"{commit}: ", _measure_build(earlier, *size), with_targets=False)
-                return
             for kind, prefix in ATTACKS.items():
                 result = _measure_build(earlier, kind, *size)
                 yield from _rows(f"{commit}: {prefix}", result, with_targets=False)
@@ -167,7 +163,7 @@ def run_victim(kind: str, span_s: float, nodes: int, divisor: int) -> None:
         command = (sys.executable, "-P", __file__, *args)
         attack = subprocess.Popen(command, stdout=subprocess.PIPE)
         try:
-            # Wait for the attack to start. Older managers did not always survive that phase.
+            # Wait for the attack to start.
             assert attack.stdout is not None
             if select.select([attack.stdout], [], [], SETUP_S)[0]:
                 print(attack.stdout.readline().decode().strip(), file=sys.stderr)

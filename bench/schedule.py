@@ -123,8 +123,6 @@ def _run_case(source: Path, case: Case) -> Result:
         params = {
             **{"services": case.services, "replicas": case.replicas, "nodes": case.nodes},
             "is_waiting": case.is_waiting,
-            # Release 0.1.0 reads this key instead of "addresses".
-            "managers": case.managers,
             "addresses": [f"{own_host()}:{PORT + number}" for number in range(case.managers)],
         }
         # -P keeps bench/ off sys.path, where its modules would shadow other packages.

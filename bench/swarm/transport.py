@@ -18,7 +18,7 @@ from skep.identity.adapters.tls import client_context
 from skep.runtime.env import Channel, Listener, Service, Stream
 
 # The gRPC server writes these parts of the trailers literally, without Huffman coding.
-_REFUSED = re.compile(rb"is not the leader|does not lead")  # The latter is from release 0.2.0.
+_REFUSED = re.compile(rb"is not the leader")
 _LEADER = re.compile(rb"skep-leader.([\d.]+:\d{4})", re.DOTALL)
 
 

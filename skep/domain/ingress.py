@@ -64,7 +64,7 @@ def default_check(program: str, address_flag: str) -> HealthCheck:
     """Return the health check in the router's spec. `address_flag` sets the `PING` address.
 
     Agents replace this check with `PING_PROBE` (see `skep.worker.core.health`). They recognize it
-    by its value, so it must not change. It is a command so that Docker clients can read it.
+    by its value, so it must not change. The command runs if the probe cannot be started.
     """
     return HealthCheck(
         test=("CMD", program, "healthcheck", f"--ping.entryPoint={PING}", address_flag),

@@ -114,7 +114,7 @@ def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
 
 
 def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) -> None:
-    """The engine named these volumes, like the volumes of tasks created before an upgrade."""
+    """The engine named these volumes."""
     notes = site.deployed("cache", "services: {kv: {COMMON, deploy: {replicas: 2, QUICK}}}")
     assert "cache_kv: anonymous volumes (/data) are scratch space" in notes
     assert (site.skep("volume", "ls", "-q"), len(site.engine_volumes())) == ("", 2)

@@ -118,9 +118,7 @@ def check_daemon_restarts(machine: StorageMachine) -> None:
 
 
 def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path) -> None:
-    """This simulates an upgrade from 0.2.0, which started GlusterFS unconfined, as the opt-out
-    does.
-    """
+    """The admin opts out of confinement, and later opts in again."""
     with storage_machines(tmp_path, 1) as (machine,):
         machine.skep("init", "--name", machine.name, "--advertise-addr", machine.address)
         config = machine.directory / "root/etc/skep/agent.json"

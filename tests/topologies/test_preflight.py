@@ -96,7 +96,7 @@ def test_netproxy_failure_is_reported_and_leave_completes(topology: Topology) ->
     m1.shell("rm /run/skep")
     assert "Cluster initialized" in m1.skep("init")
 
-    # Skep 0.2.0 wrote such an address. The mount stands for a volume on a file server.
+    # Corrupt the configuration. The mount stands for a volume on a file server.
     m1.shell(
         f'sed -i \'s/"{m1.address}"/"fd79::50"/\' /etc/skep/netproxy.json\n'
         "echo '{' >/etc/skep/agent.json\n"

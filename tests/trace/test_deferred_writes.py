@@ -77,7 +77,7 @@ def gated(**changes: Any) -> StackSpec:
 
 
 def plant(stage: Stage, spec: ServiceSpec) -> StackSpec:
-    """Put a spec into the current revision without authorization, as Skep 0.2.0 allowed."""
+    """Put a spec into the current revision, and mark the revision as not authorized."""
     stack = stage.stack()
     other_services = (old for old in stack.spec.services if old.name != spec.name)
     planted = replace(stack.spec, services=(*other_services, spec))

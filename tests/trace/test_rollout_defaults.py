@@ -199,7 +199,7 @@ def test_process_that_writes_local_files_stops_first() -> None:
 
 
 def test_resolved_policy_is_fixed_for_duration_of_update() -> None:
-    """An update started by an older Skep version records no order, which meant stop-first."""
+    """An update that records no order is stop-first."""
     stage = cluster()
     stage.create(web("v1", replicas=2))
     stage.run()

@@ -9,7 +9,6 @@ from skep.domain.base import TaskId, replace
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
-    ExecSpec,
     ExecStreamRequest,
     TaskAction,
     TaskJob,
@@ -59,8 +58,6 @@ class AttachProxy:
         self.execs.note(ATTACH, task.name, "")
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
-            task_id=TaskId(""),
-            spec=ExecSpec(argv=()),
             job=TaskJob(
                 task=task.id, action=job.action, position=job.position, streams=job.streams
             ),

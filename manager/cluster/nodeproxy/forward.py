@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from skep.api import codec
-from skep.domain.base import TaskId
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
-    ExecSpec,
     ExecStreamRequest,
     TaskAction,
     TaskJob,
@@ -50,8 +48,6 @@ class ForwardProxy:
         self._audit(f"{task.name}:{job.port}")
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
-            task_id=TaskId(""),
-            spec=ExecSpec(argv=()),
             job=TaskJob(
                 task=task.id,
                 action=job.action,

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from skep.api import codec
-from skep.domain.base import NodeId, Struct, TaskId, replace
+from skep.domain.base import NodeId, Struct, replace
 from skep.domain.identity import Caller, Role, current_caller
-from skep.domain.messages.execution import ExecMessage, ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.messages.execution import ExecMessage, ExecOutput, ExecStreamRequest
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
@@ -109,10 +109,6 @@ class PushProxy:
         )
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
-            # Older versions without this operation look up the empty task ID and reject the
-            # request.
-            task_id=TaskId(""),
-            spec=ExecSpec(argv=()),
             push=PushJob(
                 name=request.name, readable=registry.reusable_digests(view, user, node.id)
             ),

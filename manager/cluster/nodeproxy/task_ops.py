@@ -10,10 +10,9 @@ import logging
 from dataclasses import dataclass
 
 from skep.api import codec
-from skep.domain.base import TaskId, replace
+from skep.domain.base import replace
 from skep.domain.messages.execution import (
     ExecMessage,
-    ExecSpec,
     ExecStreamRequest,
     TaskAction,
     TaskJob,
@@ -71,10 +70,6 @@ class TaskOperations:
     ) -> None:
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
-            # Older versions without this operation look up the empty task ID and reject the
-            # request.
-            task_id=TaskId(""),
-            spec=ExecSpec(argv=()),
             job=replace(operation, task=task.id),
         )
         log.info("job=%s task=%s action=%s", message.stream_id, task.id, operation.action.value)

@@ -11,8 +11,7 @@ import logging
 from dataclasses import dataclass
 
 from skep.api import codec
-from skep.domain.base import TaskId
-from skep.domain.messages.execution import ExecMessage, ExecSpec, ExecStreamRequest
+from skep.domain.messages.execution import ExecMessage, ExecStreamRequest
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
@@ -55,10 +54,6 @@ class UpgradeProxy:
             raise CallError(Code.UNAVAILABLE, f"cannot record the upgrade: {error}") from None
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
-            # Older versions without upgrade support look up the empty task ID and reject the
-            # request.
-            task_id=TaskId(""),
-            spec=ExecSpec(argv=()),
             package=request.package,
         )
         log.info(

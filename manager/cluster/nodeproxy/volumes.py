@@ -18,7 +18,6 @@ from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
     ExecOutput,
-    ExecSpec,
     ExecStreamRequest,
     VolumeAction,
     VolumeJob,
@@ -207,10 +206,6 @@ class VolumeOperations:
     ) -> None:
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
-            # Older versions without this operation look up the empty task ID and reject the
-            # request.
-            task_id=TaskId(""),
-            spec=ExecSpec(argv=()),
             volume=VolumeJob(
                 action=action,
                 name=volume.name,

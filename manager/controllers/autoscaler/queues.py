@@ -6,8 +6,8 @@ import asyncio
 import re
 
 from skep.api import codec
-from skep.domain.base import SECOND_NS, TaskId
-from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest, QueueJob
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.execution import ExecOutput, ExecStreamRequest, QueueJob
 from skep.domain.spec.autoscale import QueueSpec
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.manager.cluster.nodeproxy.exec import NODE_TIMEOUT_S, ExecProxy
@@ -23,9 +23,6 @@ async def read_length(execs: ExecProxy, source: QueueSource, queue: QueueSpec) -
         raise Retryable("this manager is not the leader")
     request = ExecStreamRequest(
         stream_id=execs.env.ids.new_id(),
-        # A node of release 0.2.0 looks up the empty ID, and rejects the request.
-        task_id=TaskId(""),
-        spec=ExecSpec(argv=()),
         is_confined=source.is_confined,
         queue=QueueJob(task_id=task.id, spec=queue),
     )

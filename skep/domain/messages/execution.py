@@ -275,8 +275,9 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
 
     stream_id: str
     """A random ID that is shared only with the receiving worker."""
-    task_id: TaskId
-    spec: ExecSpec
+    task_id: TaskId = TaskId("")
+    """The task in which to run `spec`. Empty for all other operations."""
+    spec: ExecSpec = ExecSpec(argv=())
     package: ReleasePackage | None = None
     volume: VolumeJob | None = None
     job: TaskJob | None = None

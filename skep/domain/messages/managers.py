@@ -44,7 +44,7 @@ class ManagerMetrics(Struct, frozen=True, kw_only=True):
     election: ManagerElection | None = None
     """The manager's last election as a candidate since it started."""
     release: str = ""
-    """The Skep version that the manager runs, or "" for versions that do not report it."""
+    """The Skep version that the manager runs."""
     disk_problem: str = ""
     """A description of the manager's disk problem. If set, the manager accepts no changes."""
 

@@ -367,8 +367,8 @@ class Node(Object, frozen=True, kw_only=True):
 def share_engine(one: Node, other: Node) -> bool:
     """Return whether two nodes use the same Docker engine, as the nodes of a local cluster do."""
     attributes = one.description.attributes, other.description.attributes
-    data_roots = {lookup(reported, ENGINE_DATA_ATTRIBUTE) for reported in attributes} - {None}
-    return len(data_roots) <= 1 and all(
+    data_roots = {lookup(reported, ENGINE_DATA_ATTRIBUTE) for reported in attributes}
+    return len(data_roots) == 1 and all(
         (value := lookup(attributes[0], name)) is not None and value == lookup(attributes[1], name)
         for name in (ENGINE_ATTRIBUTE, BOOT_ATTRIBUTE)
     )

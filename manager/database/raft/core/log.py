@@ -154,7 +154,7 @@ class Log:
             return
         if base.index < self.last_index:
             self.truncate(base.index + 1)
-        # Earlier entries may come from a release that did not record members.
+        # The journal's first record provides the initial members.
         self.set_initial_members(base.members)
 
     def check_invariants(self) -> None:

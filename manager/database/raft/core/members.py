@@ -58,7 +58,7 @@ class Members(msgspec.Struct, frozen=True):
 
 
 NO_MEMBERS = Members()
-"""The membership in logs and snapshots from releases that did not record members."""
+"""The membership of a log in which none has been recorded yet."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Members)

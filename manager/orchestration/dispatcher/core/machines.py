@@ -13,8 +13,6 @@ node, which `duplicates.WorkerDuplicates` detects. A recorded duplicate is recog
 ID, so it stays rejected regardless of what else changes, and the node's lineage never matches it.
 
 In a mesh, the address is not a signal: nodes behind NAT share addresses, and DHCP changes them.
-
-Agents from release 0.2.0 send neither a fingerprint nor a lineage, and are identified by address.
 """
 
 from __future__ import annotations
@@ -74,8 +72,7 @@ def claim_of(request: RegisterRequest) -> MachineClaim:
             f"invalid machine claim: must have at most {START_IDS_LIMIT} start IDs and "
             f"{TEXT_LIMIT} characters per field"
         )
-    # Without a lineage, use the instance ID so that at least the process can be recognized.
-    return claim if claim.fingerprint else replace(claim, start_ids=(request.instance_id,))
+    return claim
 
 
 def classify(node: Node, claim: MachineClaim, now_ns: int) -> Verdict:

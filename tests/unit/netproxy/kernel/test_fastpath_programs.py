@@ -80,7 +80,7 @@ def test_cached_flow_is_translated_and_redirected(programs: Programs) -> None:
         assert after == tcp(CLIENT, TASK, macs=MACS)
     with programs.maps["skep_passed"].memory() as memory:
         assert read_traffic(memory, NODE[1]) == (2, 2 * (len(after) - 14))
-        assert read_traffic(memory, TASK[1]) == (0, 0, 0)
+        assert read_traffic(memory, TASK[1]) == (0, 0)
 
 
 def test_other_packets_take_the_slow_path_unchanged(programs: Programs) -> None:

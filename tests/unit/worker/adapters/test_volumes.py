@@ -165,7 +165,7 @@ def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
         (volume / "b").write_bytes(b"b" * 9000)
         foreign = create_archive(volume, "--format=gnu", "a", "b")
         backup, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
-        # The tar options that release 0.2.0 used.
+        # An archive that was not written by Skep has no end marker.
         old_backup = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
         (volume / "newer").touch()
         cut = backup.index(b"b" * 9000) + 4500

@@ -15,7 +15,7 @@ from tests.support.simulated import in_simulation
 from tests.unit.worker.agent.test_router_ports import FACTS, ROUTER
 from tests.unit.worker.fakes import FakeEngine, FakeMachine
 
-# The check of routers that release 0.2.0 created.
+# Agents recognize this check by its value, so it must not change.
 CHECK = HealthCheck(
     test=(
         *("CMD", "traefik", "healthcheck", "--ping.entryPoint=ping"),

@@ -175,7 +175,7 @@ def test_task_without_health_check_is_running_once_started() -> None:
 
 @pytest.mark.parametrize("health", [None, HEALTH])
 def test_status_includes_container_id(health: HealthCheck | None) -> None:
-    """The ID is also recorded for a container that an older agent started."""
+    """The ID is also recorded for a container that was started before the agent."""
     task = running_task(health=health)
     assert task.status.container_id == b""
     started = Started(pid=101, started_at_ns=0, container_id=b"c1")

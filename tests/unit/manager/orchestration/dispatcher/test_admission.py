@@ -26,7 +26,7 @@ from tests.unit.manager.streams import FakeStream
 class Host:
     """An agent process.
 
-    Each letter of `starts` is a start ID. An empty `fingerprint` simulates a 0.2.0 agent.
+    Each letter of `starts` is a start ID.
     """
 
     address: str
@@ -46,7 +46,7 @@ class Host:
         return hello(
             description=NodeDescription(hostname="w1", address=self.address, attributes=attributes),
             instance_id=f"{self.starts} at {self.address}",
-            machine=self.claim if self.fingerprint else None,
+            machine=self.claim,
         )
 
 
@@ -96,7 +96,6 @@ def duplicates(setup: Setup) -> list[str]:
         pytest.param(Host("10.0.0.1", "h", "abc"), id="new disk"),
         pytest.param(Host("10.0.0.1", "f", "c"), id="lost lineage"),
         pytest.param(Host("10.0.0.1", "f", "ab"), id="full disk"),
-        pytest.param(Host("10.0.0.1", "", "c"), id="downgrade"),
     ],
 )
 @pytest.mark.parametrize("copy", [COPY, EXACT_COPY], ids=("copy", "exact copy"))
@@ -120,15 +119,6 @@ def test_a_duplicate_never_locks_out_the_original(copy: Host, later: Host) -> No
         pytest.param(ORIGINAL, EXACT_COPY, Host("10.0.0.3", "f", "abxy"), id="new address"),
         pytest.param(ORIGINAL, EXACT_COPY, Host("10.0.0.1", "f", "abxy"), id="node's address"),
         pytest.param(ORIGINAL, Host("10.0.0.2", "f", "ab"), Host("10.0.0.2", "f", "ab"), id="full"),
-        pytest.param(
-            Host("10.0.0.1", "", "a"),
-            Host("10.0.0.2", "", "x"),
-            Host("10.0.0.2", "", "y"),
-            id="old",
-        ),
-        pytest.param(
-            Host("10.0.0.1", "", "a"), Host("10.0.0.2", "", "x"), COPY, id="old, then upgraded"
-        ),
     ],
 )
 def test_duplicate_stays_locked_out(original: Host, copy: Host, later: Host) -> None:
@@ -205,7 +195,6 @@ def test_original_reclaims_node_from_exact_copy(fingerprint: str) -> None:
     "copies",
     [
         pytest.param([Host("10.0.0.1", "f", "ax")], id="only the lineage differs"),
-        pytest.param([Host("10.0.0.1", "", "x")], id="made before the upgrade"),
         pytest.param(
             [Host("10.0.0.1", "g", "abx"), Host("10.0.0.2", "g", "abxy")], id="new address"
         ),
@@ -252,16 +241,6 @@ def test_a_copy_at_the_old_address_does_not_evict_a_node_that_moved_without_a_re
         await run_alongside(setup, stream, Host("10.0.0.1", "f", "abx"))
         assert setup.node().current_machine.address == "10.0.0.9"
         assert duplicates(setup) == ["10.0.0.1"]
-
-    with_setup(body)
-
-
-def test_an_old_agent_that_moves_back_is_not_its_own_previous_machine() -> None:
-    async def body(setup: Setup) -> None:
-        for address, start in (("10.0.0.1", "a"), ("10.0.0.2", "b"), ("10.0.0.1", "c")):
-            host = Host(address, "", start, f"boot {start}")
-            await go_down(setup, await admit(setup, host))
-        assert machines.classify(setup.node(), host.claim, setup.store.wall_ns).value == "same"
 
     with_setup(body)
 

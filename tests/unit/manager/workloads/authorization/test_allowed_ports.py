@@ -111,7 +111,7 @@ def test_a_port_does_not_spread_to_other_services_or_stacks() -> None:
 def test_stored_job_does_not_grant_a_port() -> None:
     world, job = World(), replace(publish(22, name="shop_job"), mode=ServiceMode.REPLICATED_JOB)
     assert "22/tcp" in world.expect_denied(deploy_stack, pruning(job, rollback=True))
-    # Skep 0.2.0 stored such a job without a check.
+    # The revision of such a job may not have been authorized.
     revision = next(row for row in world.tables.all(StackRevision) if row.spec.name == "shop")
     unchecked = replace(revision, spec=pruning(job).spec, is_checked=False)
     world.transact(lambda tx: tx.update(unchecked))

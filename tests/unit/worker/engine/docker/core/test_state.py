@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, Pairs, TaskId, pairs, replace
-from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, share_engine
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Node, share_engine
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.docker.core.description import build_attributes, unavailable_attributes
@@ -305,8 +305,7 @@ def test_engines_with_the_same_id_are_told_apart_by_their_data_roots() -> None:
         for root in ("/var/lib/docker", "/srv/docker")
     )
     assert not share_engine(first, second)
-    # A 0.2.0 agent reports only the ID, and must not delete a removed volume a second time.
-    assert share_engine(first, node_with(((ENGINE_ATTRIBUTE, "AB:CD"),)))
+    assert share_engine(first, replace(first, name="other"))
 
 
 def test_node_attributes() -> None:
