@@ -53,7 +53,7 @@ def test_drained_node_without_a_router_does_not_get_one(stage: Stage) -> None:
     assert settle(stage) == {"n1": 2, "n2": 2}
 
 
-def test_router_that_an_earlier_release_has_stopped_does_not_return(stage: Stage) -> None:
+def test_router_removed_from_a_drained_node_does_not_return(stage: Stage) -> None:
     stage.create(router())
     settle(stage)
     [task] = (task for task in stage.tasks("ingress") if task.node_id == "n1")

@@ -166,7 +166,7 @@ def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
         foreign = create_archive(volume, "--format=gnu", "a", "b")
         backup, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         # An archive that was not written by Skep has no end marker.
-        old_backup = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
+        unmarked = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
         (volume / "newer").touch()
         cut = backup.index(b"b" * 9000) + 4500
         for archive, reason in (
@@ -178,7 +178,7 @@ def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
             end = await restore(volumes, archive)
             assert (reason in end.problem, end.is_partial) == (True, False), end
             assert sorted(os.listdir(volume)) == ["a", "b", "newer"]
-        for archive in (foreign, old_backup, backup):
+        for archive in (foreign, unmarked, backup):
             assert await restore(volumes, archive) == ExecOutput(exit_code=0)
             assert sorted(os.listdir(volume)) == ["a", "b"]
         with tarfile.open(fileobj=io.BytesIO(backup)) as plain:

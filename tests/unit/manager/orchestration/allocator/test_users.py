@@ -157,8 +157,7 @@ def test_uids_wrap_around_and_skip_ids_in_use() -> None:
     assert harness.allocate_uid("b") == TASK_UIDS[1]
 
 
-def test_uid_allocated_by_earlier_release_is_not_reused() -> None:
-    """Earlier releases did not record the last allocated ID."""
+def test_uid_in_use_is_not_reused() -> None:
     harness = Harness()
     harness.tables.put(TaskUser(id="stack/bank", uid=TASK_UIDS[0]))
     assert harness.allocate_uid("shop_web", "shop") == TASK_UIDS[1]

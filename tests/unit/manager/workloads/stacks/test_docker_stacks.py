@@ -129,9 +129,7 @@ def test_stack_is_removed_with_last_service_but_networks_remain() -> None:
 
 
 def test_label_only_stack_is_adopted() -> None:
-    """Earlier releases stored only the labels, and rejected `skep stack deploy` for such a
-    stack.
-    """
+    """Services that are created through Skep's API with a stack's label have no stack yet."""
     client = Client()
     client.store.create(spec("web"))
     client.store.create(spec("db"))
