@@ -87,20 +87,19 @@ def test_node_address_is_not_accepted_from_an_engines_bridge() -> None:
             assert send_both(sender, receiver, "172.17.0.1") == (SWARM_VNI, peer_address)
 
 
-def test_restart_does_not_open_the_filter_for_a_lost_node() -> None:
-    old = NodeEntry(node_id=NodeId("n2"), address="192.0.2.2", ingress_address="10.255.0.2")
+def test_restart_opens_the_filter_only_if_its_table_is_gone() -> None:
+    peer = NodeEntry(node_id=NodeId("n2"), address="192.0.2.2", ingress_address="10.255.0.2")
 
     def start(*, has_networks: bool) -> FilterManager:
         manager = FilterManager(Nft(), "n1", VXLAN_PORT, has_networks=has_networks)
-        manager.apply(frozenset({FIRST_VNI}), [old])
+        manager.apply(frozenset({FIRST_VNI}), [peer])
         return manager
 
     def check() -> None:
-        start(has_networks=False).set_lost(frozenset({old.node_id}))
-        restarted = start(has_networks=True)
-        assert not restarted.open_reason
-        restarted.set_lost(frozenset())
-        assert restarted.open_reason
+        first = start(has_networks=False)
+        assert not start(has_networks=True).open_reason
+        Nft().delete(first.table)
+        assert start(has_networks=True).open_reason
 
     with lab(1) as nodes:
         run_in(nodes.path("n1"), check)

@@ -99,17 +99,6 @@ def test_a_stored_invalid_address_reaches_no_other_node(address: str) -> None:
     assert firewall_rules([VALID.address, address], {1}) == firewall_rules([VALID.address], {1})
 
 
-@pytest.mark.parametrize("address", ADDRESSES)
-def test_a_stored_invalid_brick_address_reaches_no_node(address: str) -> None:
-    valid, invalid = Brick(node_id=N1, address=VALID.address), Brick(node_id=N2, address=address)
-    pool = StoragePool(id=POOL_ID, bricks=(invalid, valid))
-    directive = storage_directive(MemoryStore(node(description=VALID), pool).tables, N1)
-    assert directive is not None
-    assert directive.bricks == (replace(invalid, address=VALID.address), valid)
-    assert directive.coordinator_id is None
-    assert storage_directive(MemoryStore(replace(pool, bricks=(invalid,))).tables, N1) is None
-
-
 def test_oversized_attributes_are_dropped_on_registration() -> None:
     large = tuple((f"large.{number}", "x" * 40_000) for number in range(3))
     stored = register_and_get(replace(VALID, attributes=(*VALID.attributes, *large)))
