@@ -23,6 +23,7 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.spec.service import PROCESS
 from skep.netproxy.adapters.sleep import start_monitor
+from skep.netproxy.adapters.workercalls import RouterPorts, add_router_ports_handler
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.actor import (
     EndpointWatcher,
@@ -88,6 +89,13 @@ class ObservedNetwork:
 
     async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         return await self.network.diagnose(question)
+
+
+class _FreePorts(RouterPorts):
+    """The router's ports on a simulated machine, where no other process can use them."""
+
+    async def check(self, ports: Sequence[int]) -> str:
+        return ""
 
 
 class Worker:
@@ -271,7 +279,10 @@ class Worker:
         supervisor.start()
         env.spawn("audit", node.audit())
         env.spawn("losses", node.dead_nodes.run())
-        await env.transport.listen(ATTACH, worker_calls(node, ids[1], plane))
+        calls = worker_calls(node, ids[1], plane)
+        await env.transport.listen(
+            ATTACH, add_router_ports_handler(calls, _FreePorts(env, "", tuple))
+        )
         raise await died
 
     def _plane(self, rng: Random) -> FakePlane:
