@@ -35,7 +35,7 @@ READ_LIMIT_BYTES = 1024**2
 
 
 class _ReadBudget:
-    """A limit on the total size of the responses that one `Show` call reads."""
+    """A limit on the total size of the responses that one `GetTable` call reads."""
 
     def __init__(self) -> None:
         self._size = 0
@@ -57,7 +57,7 @@ class _ReadBudget:
 
 
 class TableHandler:
-    """Serves the `Show` call. Its internal calls are authorized as the original caller."""
+    """Serves the `GetTable` call. Its internal calls are authorized as the original caller."""
 
     def __init__(self, env: Env, store: Store, served: Callable[[], Served], address: str) -> None:
         """Initialize the handler. `served` returns the RPC service served at `address`."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def request(command: str, options: Options) -> dict[str, Any]:
-    """Return the `GetTableRequest` for a command such as "service.ls", keyed by wire names."""
+    """Return the `GetTableRequest` for a command such as "service.ls", keyed by field name."""
     filters = options.filter if isinstance(options, FilterOptions) else {}
     return {
         "command": command,
