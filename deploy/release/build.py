@@ -58,8 +58,7 @@ def changelog_sections() -> dict[str, str]:
 def earlier_commits() -> dict[str, str]:
     """Return the commit of each previous release by version, latest first.
 
-    The commit is "" if CHANGELOG.md does not list one. Upgrade tests build the previous release
-    from its commit.
+    The commit is "" if CHANGELOG.md does not list one.
     """
     matches = {version: _COMMIT.search(text) for version, text in changelog_sections().items()}
     matches.pop(__version__, None)

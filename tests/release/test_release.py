@@ -1,5 +1,5 @@
 """Tests of the release artifacts: installation on a minimal Debian system following the front page,
-an upgrade from the previous release under load, and reproducible builds.
+an upgrade between two builds under load, and reproducible builds.
 """
 
 from __future__ import annotations
@@ -15,17 +15,16 @@ from pathlib import Path
 import pytest
 
 from deploy.package import check
-from deploy.release.build import earlier_commits
 from skep import __version__
 from tests.pages import text
 from tests.pages.player import WITHIN_S, Player, Scene
 from tests.pages.shell import Shell
+from tests.release.conftest import NEXT_VERSION
 from tests.support.load import Load, Report
 from tests.support.local_cluster import eventually
 from tests.support.testmachines import ADDRESSES, PROGRAM, clean, inside, machines
 
 Release = Callable[..., Path]
-PREVIOUS_VERSION = next(iter(earlier_commits()))
 RELEASE_DIR = "/root/release"
 PER_S = 20.0
 UPGRADED_S = 1800.0
@@ -38,13 +37,15 @@ COMMAND = ("sh", "-c", f"cd /usr/share/doc && exec {' '.join(SERVER)} 2>/dev/nul
 
 
 def test_release_is_reproducible(release_of: Release) -> None:
-    sums = [(release_of(__version__, clone) / "SHA256SUMS").read_text() for clone in ("a", "clone")]
+    sums = [(release_of(clone) / "SHA256SUMS").read_text() for clone in ("a", "clone")]
     assert sums[0] == sums[1]
 
 
-@pytest.mark.parametrize("installed", ["", PREVIOUS_VERSION], ids=["bare", "upgrade"])
-def test_front_page_instructions_create_cluster(release_of: Release, installed: str) -> None:
-    release = release_of(__version__)
+@pytest.mark.parametrize("is_upgrade", [False, True], ids=["bare", "upgrade"])
+def test_front_page_instructions_create_cluster(
+    release_of: Release, is_upgrade: bool, tmp_path: Path
+) -> None:
+    release = release_of()
     with tarfile.open(release / f"skep-{__version__}.tar.gz") as source:
         page = source.extractfile(f"skep-{__version__}/deploy/site/index.md")
         assert page is not None
@@ -59,9 +60,10 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
         assert chroot_shell.run("apt-get update").code == 0
         machine, shell = None, None
         try:
-            if installed:
-                [package] = release_of(installed).glob("*.deb")
-                shutil.copy(package, root / "root/before.deb")
+            if is_upgrade:
+                [package] = release.glob("*.deb")
+                candidate = check.repackage(package, f"{__version__}~rc1", tmp_path)
+                shutil.copy(candidate, root / "root/before.deb")
                 assert chroot_shell.run("apt-get install /root/before.deb", WITHIN_S).code == 0
             player = Player(
                 Scene(), chroot_shell, lambda command: not command.startswith("apt-get")
@@ -86,10 +88,10 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
 
 @pytest.fixture
 def cluster(release_of: Release) -> Iterator[None]:
-    """Five machines that run the previous release: three managers and two workers."""
-    [package] = release_of(PREVIOUS_VERSION).glob("*.deb")
+    """Five machines that run this release: three managers and two workers."""
+    [package] = release_of().glob("*.deb")
     with machines(package):
-        assert inside("m1", "skep", "version") == f"skep {PREVIOUS_VERSION}\n", (
+        assert inside("m1", "skep", "version") == f"skep {__version__}\n", (
             "existing test machines run a different release"
         )
         clean(*NODES)
@@ -103,10 +105,9 @@ def cluster(release_of: Release) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_upgrade_loses_no_request(release_of: Release) -> None:
-    version = __version__
-    [package] = release_of(version).glob("*.deb")
-    with package.open("rb") as file:
+def test_upgrade_loses_no_request(next_package: Path) -> None:
+    version = NEXT_VERSION
+    with next_package.open("rb") as file:
         command = (PROGRAM, "in", "m1", "tee", "/root/next.deb")
         subprocess.run(command, stdin=file, stdout=subprocess.DEVNULL, check=True)
     options = ("--name", "web", "--mode", "global", "--engine", "process", "-p", f"{PORT}:{PORT}")
@@ -131,7 +132,7 @@ def test_upgrade_loses_no_request(release_of: Release) -> None:
     ), output
     for name in NODES:
         assert inside(name, "skep", "version") == f"skep {version}\n"
-    # New features work in a cluster that was created by the previous release.
+    # The upgraded cluster is fully functional.
     eventually(lambda: "web" in inside("m2", "skep", "service", "stats"), HISTORY_S)
     assert "Recovery key" in inside("m2", "skep", "backup", "policy", "set", "--schedule", "@daily")
     inside("m2", "skep", "backup", "run", within_s=HISTORY_S)

@@ -8,15 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from skep import __version__
 from tests.backups.test_moves import create_all_kinds, describe_tree
 from tests.support.testmachines import ADDRESSES, READY, clean, inside, machines
 
 
 @pytest.fixture
-def cluster(release_of: Callable[[str], Path]) -> Iterator[None]:
+def cluster(release_of: Callable[..., Path]) -> Iterator[None]:
     """A manager and a worker that run this release."""
-    [package] = release_of(__version__).glob("*.deb")
+    [package] = release_of().glob("*.deb")
     with machines(package):
         clean("m1", "w1")
         inside("m1", "skep", "init")
