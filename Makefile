@@ -14,7 +14,7 @@ PIP := $(BIN)/python -m pip --quiet --quiet --disable-pip-version-check
 UV := $(BIN)/uv pip install --python $(BIN)/python --no-build-isolation \
   $(if $(wildcard /etc/ssl/certs/ca-certificates.crt),--system-certs)
 
-.PHONY: help setup up down test bench check format api site site-tools search package release lock clean
+.PHONY: help setup up down test bench check format api samples site site-tools search package release lock clean
 .DEFAULT_GOAL := help
 
 help:  ## show this list
@@ -78,6 +78,9 @@ format: setup  ## format the code and apply the linter's safe fixes
 
 api: setup  ## generate proto/skep/v1/*.proto from the types in skep/domain
 	@$(BIN)/python -m skep.api.protofiles
+
+samples: setup  ## regenerate this version's samples in tests/data, as root; see tests/data/README.md
+	@$(BIN)/python -m tests.samples $(ARGS)
 
 site-tools: setup
 	@command -v npm >/dev/null || deploy/apt-install npm

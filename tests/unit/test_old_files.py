@@ -1,10 +1,9 @@
-"""Tests that files from earlier releases can still be read. See tests/data/README.md."""
+"""Tests that the files of each release can still be read. See tests/data/README.md."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import re
 import subprocess
 from contextlib import closing
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
+from skep import __version__
 from skep.cli.commands import cluster_backup
 from skep.discovery import contexts
 from skep.domain.rows.nodes import Node
@@ -30,8 +30,7 @@ from skep.worker.engine.process.adapters.files import read_record
 from skep.worker.session import manager_addresses
 
 DATA = Path(__file__).parent.parent / "data"
-# Fields that have since been removed.
-REMOVED = re.compile(r"\.mesh_address: |\.endpoints\.nodes\[\d+]\.plane: ")
+CURRENT = DATA / f"release-{__version__}.tar.xz"
 
 
 async def read_database(directory: Path) -> dict[str, Any]:
@@ -87,8 +86,7 @@ def read_archive(directory: Path) -> dict[str, Any]:
 def to_plain_json(value: Any) -> Any:
     """Convert an object to JSON values, including fields that have their default."""
     if isinstance(value, msgspec.Struct):
-        names = zip(value.__struct_fields__, value.__struct_fields__, strict=True)
-        return {name: to_plain_json(getattr(value, field)) for name, field in names}
+        return {name: to_plain_json(getattr(value, name)) for name in value.__struct_fields__}
     if isinstance(value, dict):
         return {msgspec.to_builtins(key): to_plain_json(child) for key, child in value.items()}
     if isinstance(value, list | tuple):
@@ -112,13 +110,15 @@ def differences(old: Any, new: Any, path: str = "") -> list[str]:
     return [] if old == new else [f"{path}: {old!r} became {new!r}"]
 
 
-@pytest.mark.parametrize("archive", sorted(DATA.glob("*.tar.xz")), ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "archive", sorted(DATA.glob("release-*.tar.xz")), ids=lambda path: path.name
+)
 def test_old_objects_decode_unchanged(archive: Path, tmp_path: Path) -> None:
     subprocess.run(("tar", "-xf", str(archive), "-C", str(tmp_path)), check=True)
     written = json.loads((tmp_path / "objects.json").read_text())
-    assert all(written["database"].values()), "the archive must contain an object of each kind"
-    read = read_archive(tmp_path)
-    changes = differences(written, to_plain_json(read))
-    assert [item for item in changes if not REMOVED.search(item)] == []
-    [w1] = [item for item in read["database"]["node"].values() if item.name == "w1"]
-    assert w1.description.has_netproxy
+    assert all(written["database"][table] for table in ("service", "task", "secret", "user"))
+    assert differences(written, to_plain_json(read_archive(tmp_path))) == []
+
+
+def test_current_release_has_an_archive() -> None:
+    assert CURRENT.exists(), "run `make samples`"

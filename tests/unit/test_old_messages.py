@@ -1,9 +1,6 @@
-"""Tests that messages from earlier releases can still be decoded.
+"""Tests that the messages and rows of each release can still be decoded.
 
-`tests/data/messages-*` contain samples of every message. Generate the samples for a new release
-with `python -m tests.unit.test_old_messages`, and regenerate them if a message changes before the
-release. At release time, copy `messages-unreleased.xz` to `messages-VERSION.xz`, which must never
-change afterward.
+See tests/data/README.md.
 """
 
 from __future__ import annotations
@@ -17,18 +14,26 @@ from typing import Any
 import msgspec
 import pytest
 
+from skep import __version__
 from skep.api import codec
 from skep.api.codec import unwrap_type
 from skep.api.descriptors import api_types
 from skep.domain.base import Pairs, Struct
-from tests.support.domain import all_structs, minimal_instance
+from skep.manager.database.store.core.tables import TABLES
+from tests.support.domain import minimal_instance
 from tests.unit.test_old_files import DATA, differences, to_plain_json
 
 Samples = dict[str, list[tuple[bytes, Any]]]
 """Encoded messages of each type, with the values of all their fields, including defaults."""
 
-UNRELEASED = DATA / "messages-unreleased.xz"
+CURRENT = DATA / f"messages-{__version__}.xz"
 SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
+
+
+def list_kinds() -> list[type[Struct]]:
+    """Return the types of all messages and rows."""
+    kinds = dict.fromkeys((*api_types(), *TABLES.values()))
+    return [kind for kind in kinds if issubclass(kind, Struct)]
 
 
 def samples() -> Samples:
@@ -41,8 +46,7 @@ def samples() -> Samples:
                 *(full(kind, variant) for variant in range(_variant_count(kind))),
             )
         ]
-        for kind in api_types()
-        if issubclass(kind, Struct)
+        for kind in list_kinds()
     }
 
 
@@ -83,7 +87,7 @@ def full(kind: type[Struct], variant: int = 0, parents: tuple[type, ...] = ()) -
 
 @pytest.mark.parametrize("file", sorted(DATA.glob("messages-*.xz")), ids=lambda path: path.name)
 def test_old_messages_decode_unchanged(file: Path) -> None:
-    kinds = {kind.__name__: kind for kind in all_structs()}
+    kinds = {kind.__name__: kind for kind in list_kinds()}
     old = msgspec.msgpack.decode(lzma.decompress(file.read_bytes()), type=Samples)
     changes = [
         difference
@@ -97,13 +101,12 @@ def test_old_messages_decode_unchanged(file: Path) -> None:
 
 
 def test_current_release_has_samples_of_all_messages() -> None:
-    advice = "run `python -m tests.unit.test_old_messages`"
-    assert UNRELEASED.exists(), advice
-    stored = msgspec.msgpack.decode(lzma.decompress(UNRELEASED.read_bytes()), type=Samples)
-    assert {kind.__name__ for kind in api_types() if issubclass(kind, Struct)} <= set(stored), (
-        advice
-    )
+    advice = "run `make samples`"
+    assert CURRENT.exists(), advice
+    stored = msgspec.msgpack.decode(lzma.decompress(CURRENT.read_bytes()), type=Samples)
+    assert {kind.__name__ for kind in list_kinds()} <= set(stored), advice
 
 
-if __name__ == "__main__":
-    UNRELEASED.write_bytes(lzma.compress(msgspec.msgpack.encode(samples())))
+def write_samples() -> None:
+    """Write the samples of the current version."""
+    CURRENT.write_bytes(lzma.compress(msgspec.msgpack.encode(samples())))
