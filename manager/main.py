@@ -35,7 +35,7 @@ from skep.domain.identity import Role
 from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.errors import Fatal, Rejected
-from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.credentials import Credentials, check_identity_release
 from skep.identity.adapters.privatekey import decrypt_private_key, protect_private_key, serve_key
 from skep.identity.adapters.tls import browser_context
 from skep.manager.api.dockerapi.adapters.http import HttpServer
@@ -135,6 +135,7 @@ def main() -> None:
     _raise_open_file_limit()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)
+        check_identity_release(Path(config.identity))
         check_address_pools(config.address_pools, config.subnet_prefix)
         if config.default_engine not in ENGINES:
             raise Rejected(

@@ -28,7 +28,7 @@ from skep.domain.host_networks import EGRESS_ATTRIBUTE
 from skep.domain.messages.attach import TrafficCount, router_directory
 from skep.domain.rows.nodes import MTU_ATTRIBUTE, OverlayPorts
 from skep.errors import Rejected, Retryable
-from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.credentials import Credentials, check_identity_release
 from skep.identity.adapters.tls import open_identity
 from skep.netproxy.adapters import status, workercalls
 from skep.netproxy.adapters.cleanup import clean, open_state_dir
@@ -355,6 +355,8 @@ def main(arguments: list[str] | None = None) -> int:
     malloc.configure()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)
+        if options.identity:
+            check_identity_release(Path(options.identity))
         runner = asyncio.Runner(loop_factory=_loop_factory(options.loop))
         if options.clean:
             return run_daemon(runner, clean(options))

@@ -26,6 +26,7 @@ from prometheus_client import REGISTRY
 from skep import __version__, telemetry
 from skep.domain.address import IMAGES_PORT
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs
+from skep.domain.compatibility import EarlierRelease
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.attach import router_directory
 from skep.domain.messages.paths import PROBE_ATTRIBUTE
@@ -39,7 +40,7 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.spec.service import PROCESS
 from skep.errors import Fatal, Rejected
-from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.credentials import Credentials, check_identity_release
 from skep.identity.adapters.tls import open_identity
 from skep.rpc.datagrams import UdpSockets
 from skep.rpc.transport import GrpcTransport
@@ -161,6 +162,7 @@ def main() -> None:
     configure_logging()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)
+        check_identity_release(Path(config.identity))
         if not config.managers:
             raise Rejected("managers: at least one control address is required")
         credentials = open_identity(Path(config.identity))
@@ -388,6 +390,8 @@ def _exit_code(config: ConfigFile, failures: list[BaseException]) -> int:
             print(f"skep-worker: {failure}; {hint}", file=sys.stderr)
             return 2
         log.error("worker=%s state=failed why=%s", config.name, failure)
+        if isinstance(failure, EarlierRelease):
+            return 2
     return 1 if failures else 0
 
 

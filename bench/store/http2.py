@@ -220,7 +220,7 @@ def _request_head(method: str, host: bytes) -> bytes:
     return (
         b"\x83\x86"  # :method POST, :scheme http
         + b"\x04"  # :path
-        + text(f"/{method}".encode())
+        + text(f"{MSGPACK if method.startswith('skep.') else '/'}{method}".encode())
         + b"\x01"  # :authority
         + text(host)
         + b"\x0f\x10"  # content-type
@@ -228,6 +228,4 @@ def _request_head(method: str, host: bytes) -> bytes:
         + b"\x00"
         + text(b"te")
         + text(b"trailers")
-        + b"\x00"
-        + b"".join(text(part.encode()) for part in MSGPACK)  # ignored by etcd
     )

@@ -31,6 +31,7 @@ import wheels  # noqa: E402
 from skep import __version__  # noqa: E402
 from skep.cli.completion.scripts import SCRIPTS  # noqa: E402
 from skep.cli.parser import command_line  # noqa: E402
+from skep.domain.compatibility import OLDEST_RELEASE, EarlierRelease  # noqa: E402
 from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
 # The versions in Debian 12, Ubuntu 24.04 and Debian 13. A package can depend only on a range.
@@ -86,7 +87,7 @@ PREINST = """\
 # preinst install | upgrade OLD-VERSION
 set -e
 case $1 in install | upgrade) ;; *) exit 0 ;; esac
-# If Python is missing, the package's dependencies provide a supported version.
+{check_release}# If Python is missing, the package's dependencies provide a supported version.
 version=$(/usr/bin/python3 -I -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) ||
     exit 0
 case $version in
@@ -97,6 +98,28 @@ case $version in
     ;;
 esac
 """
+# An identity without a format is how the daemons recognize such state, too.
+CHECK_RELEASE = """\
+if [ "$1" = upgrade ] && dpkg --compare-versions "$2" lt {oldest}~; then
+    echo 'skep: {installed}' >&2
+    exit 1
+fi
+for identity in "$DPKG_ROOT"/var/lib/skep-*/identity/identity.json; do
+    if grep -qs '"identity"' "$identity" && ! grep -q '"format"' "$identity"; then
+        echo 'skep: {state}' >&2
+        exit 1
+    fi
+done
+"""
+
+
+def render_release_check() -> str:
+    """Return shell commands that fail if an incompatible release or its state is present."""
+    return CHECK_RELEASE.format(
+        oldest=OLDEST_RELEASE,
+        installed=EarlierRelease("the installed package contains"),
+        state=EarlierRelease("the state in /var/lib/skep-* was written by"),
+    )
 
 
 def describe_unsupported_python(version: str) -> str:
@@ -193,6 +216,7 @@ def fill(tree: Path, directory: Path, arch: str) -> None:
     shutil.copytree(ROOT / "docs", share / "doc/skep")
     for tool in ("prometheus", "grafana"):
         shutil.copytree(ROOT / "deploy" / tool, share / "skep" / tool)
+    shutil.copy(ROOT / "CHANGELOG.md", share / "doc/skep")
     wheels.add_license(share / "doc/skep/copyright")
     write(share / "bash-completion/completions/skep", SCRIPTS["bash"])
     write(share / "zsh/vendor-completions/_skep", SCRIPTS["zsh"])
@@ -208,7 +232,9 @@ def make_deb(tree: Path, arch: str, target: Path) -> None:
     """Build a .deb from the tree and the maintainer scripts."""
     shutil.copytree(ROOT / "deploy/package/debian", tree / "DEBIAN")
     unsupported = describe_unsupported_python("$version")
-    preinst = PREINST.format(pythons=" | ".join(PYTHONS), unsupported=unsupported)
+    preinst = PREINST.format(
+        pythons=" | ".join(PYTHONS), unsupported=unsupported, check_release=render_release_check()
+    )
     write(tree / "DEBIAN/preinst", preinst, 0o755)
     # Skip directories, because their sizes differ between file systems.
     size = sum(path.lstat().st_size for path in tree.rglob("*") if not path.is_dir())
@@ -257,6 +283,7 @@ def make_archive(tree: Path, arch: str, target: Path) -> None:
     (skep / "bin/python3").unlink()
     shutil.copy2(package_dir / "python3", skep / "bin")
     shutil.copy2(package_dir / "install", skep)
+    write(skep / "share/preinst", f"#!/bin/sh\n{render_release_check()}", 0o755)
     epoch = f"--mtime=@{os.environ['SOURCE_DATE_EPOCH']}"
     # Make the modes independent of the umask, as in the .deb.
     mode = "--mode=u=rwX,go=rX"

@@ -29,7 +29,7 @@ def describe_status(progress: Progress, *, has_ingress_address: bool) -> GetStat
 
 
 def add_status_handler(calls: Service, progress: Progress, network: NodeNetwork) -> Service:
-    """Return `calls` with a Status handler."""
+    """Return `calls` with a GetStatus handler."""
 
     async def handle(data: bytes) -> bytes:
         codec.decode(GetStatusRequest, data)

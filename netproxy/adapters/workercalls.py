@@ -69,7 +69,7 @@ def add_facts_handler(
     state_dir: Path | None = None,
     live_notes: Callable[[], Pairs] = tuple,
 ) -> Service:
-    """Return `calls` with a Facts handler that reports the given node attributes.
+    """Return `calls` with a GetAttributes handler that reports the given node attributes.
 
     The response also reports any unreadable records in `state_dir`, and the current `live_notes`.
     """
@@ -89,7 +89,7 @@ def add_traffic_handler(
     counts: Callable[[], Iterable[TrafficCount]],
     requests: RequestCounters | None,
 ) -> Service:
-    """Return `calls` with the Traffic and CountRequests handlers, which report counters.
+    """Return `calls` with the GetTraffic and CountRequests handlers, which report counters.
 
     Connection counters are read in a thread because reading them from the kernel is slow.
     """
@@ -156,7 +156,7 @@ class RouterPorts:
 
 
 def add_router_ports_handler(calls: Service, ports: RouterPorts) -> Service:
-    """Return `calls` with a RouterPorts handler that checks port availability."""
+    """Return `calls` with a SetRouterPorts handler that checks port availability."""
 
     async def handle(data: bytes) -> bytes:
         asked = codec.decode(SetRouterPortsRequest, data)

@@ -12,7 +12,7 @@ from skep.runtime.env import Disk
 log = logging.getLogger(__name__)
 
 STATE_FILE = "endpoints"
-STATE_FORMAT = 1
+STATE_FORMAT = 2
 
 
 class SavedState(Struct, frozen=True, kw_only=True):

@@ -19,10 +19,12 @@ from typing import Annotated
 import msgspec
 
 from skep.domain.base import Struct
+from skep.domain.compatibility import EarlierRelease
 from skep.domain.messages.managers import BackupChunk, BackupHeader
 from skep.errors import Rejected
 
-FORMAT = 1
+FORMAT = 2
+OLDEST_FORMAT = 2
 # Follows OWASP's recommendation for scrypt: each guess costs 32 MiB and about 0.1 s.
 SCRYPT_COST = 1 << 15
 # Memory that scrypt uses per unit of cost, and its fixed overhead in the same units.
@@ -42,11 +44,17 @@ class _Kind(enum.IntEnum):
     END = 3
 
 
+class _Format(Struct, frozen=True, kw_only=True):
+    """The part of the first block that is the same in every format."""
+
+    format: int
+
+
 class _FileHead(Struct, frozen=True, kw_only=True):
     """The first block. `salt` is empty in an unencrypted file."""
 
     format: int
-    of: BackupHeader
+    header: BackupHeader
     salt: bytes = b""
     scrypt_cost: Annotated[int, msgspec.Meta(gt=1, le=1 << 20)]
 
@@ -118,7 +126,9 @@ class BackupWriter:
     def add(self, part: BackupChunk) -> bytes:
         """Encode the next part and return the bytes to append to the file."""
         if part.head is not None:
-            head = _FileHead(format=FORMAT, of=part.head, salt=self._salt, scrypt_cost=SCRYPT_COST)
+            head = _FileHead(
+                format=FORMAT, header=part.head, salt=self._salt, scrypt_cost=SCRYPT_COST
+            )
             data = _MAGIC + self._encode_block(_Kind.HEAD, msgspec.msgpack.encode(head))
             if self._passphrase:
                 self._cipher = _BlockCipher(self._passphrase, head, self._digest)
@@ -148,6 +158,7 @@ def read_backup(
 
     Raises:
         BackupCorrupt: The file is corrupt, is not a backup, or has an unsupported format.
+        EarlierRelease: An incompatible release wrote the file.
         WrongPassphrase: The passphrase is incorrect.
         OSError: The file cannot be read.
     """
@@ -158,6 +169,8 @@ def read_backup(
     if kind is not _Kind.HEAD:
         raise BackupCorrupt("corrupt backup: missing header")
     try:
+        if msgspec.msgpack.decode(content, type=_Format).format < OLDEST_FORMAT:
+            raise EarlierRelease("the cluster backup was written by")
         head = msgspec.msgpack.decode(content, type=_FileHead)
     except msgspec.DecodeError as error:
         raise BackupCorrupt(f"invalid backup header: {error}") from None
@@ -166,7 +179,7 @@ def read_backup(
             f"unsupported backup format {head.format} (this version reads format {FORMAT}); use a "
             "newer version of Skep"
         )
-    yield BackupChunk(head=head.of)
+    yield BackupChunk(head=head.header)
     cipher = _BlockCipher(passphrase(), head, blocks.digest) if head.salt else None
     while kind is not _Kind.END:
         number = blocks.count

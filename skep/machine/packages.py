@@ -10,6 +10,7 @@ import tarfile
 from pathlib import Path
 from typing import NamedTuple
 
+from skep.domain.compatibility import check_package_release
 from skep.errors import ErrorKind, OperationError
 
 _MAGIC = b"!<arch>\n"
@@ -25,7 +26,12 @@ class PackageFile(NamedTuple):
 
 
 def read_package(path: Path) -> PackageFile:
-    """Read a package file. Raise OperationError if it is not a Skep package."""
+    """Read a package file.
+
+    Raises:
+        OperationError: The file is not a Skep package.
+        EarlierRelease: The package contains an incompatible release.
+    """
     data = path.read_bytes()
     control = _extract_control(data)
     if control is None:
@@ -35,6 +41,7 @@ def read_package(path: Path) -> PackageFile:
         raise OperationError(
             f"{path} is not a Skep Debian package; build one with 'make package'", ErrorKind.INVALID
         )
+    check_package_release(fields["Version"])
     return PackageFile(fields["Version"], fields["Architecture"], data)
 
 

@@ -18,6 +18,7 @@ import grpc as grpc
 import grpc.aio
 
 from skep.domain.base import pairs
+from skep.domain.compatibility import EarlierRelease
 from skep.domain.messages.calls import CallFailure
 from skep.errors import CallError, Code, Rejected, Retryable
 
@@ -87,6 +88,18 @@ def handler_error(status: grpc.StatusCode, text: str | None, metadata: Any) -> C
     return CallError(_FROM_GRPC.get(status, Code.UNKNOWN), text or "", details)
 
 
+def find_rejection(
+    address: str, status: grpc.StatusCode, text: str | None, metadata: Any
+) -> CallError | None:
+    """Return the error with which the server ended a call, or None if the connection failed."""
+    if is_from_handler(metadata):
+        return handler_error(status, text, metadata)
+    if status is grpc.StatusCode.UNIMPLEMENTED:
+        # Compatible servers have a handler for every MessagePack path, even of an unknown method.
+        return CallError(Code.FAILED_PRECONDITION, str(EarlierRelease(f"{address} runs")))
+    return None
+
+
 def is_connect_failure(error: grpc.aio.AioRpcError) -> bool:
     """Return whether the request was never sent because no connection could be established."""
     return (
@@ -100,8 +113,10 @@ def from_rpc_error(
     address: str, error: grpc.aio.AioRpcError, *, broken_code: Code = Code.UNKNOWN
 ) -> CallError:
     """Convert a gRPC error to a CallError, using `broken_code` if the connection broke."""
-    if is_from_handler(error.trailing_metadata()):
-        return handler_error(error.code(), error.details(), error.trailing_metadata())
+    if rejection := find_rejection(
+        address, error.code(), error.details(), error.trailing_metadata()
+    ):
+        return rejection
     text = error.details() or ""
     code = _FROM_GRPC.get(error.code(), Code.UNKNOWN)
     if code is Code.UNAVAILABLE and not is_connect_failure(error):

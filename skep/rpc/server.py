@@ -8,8 +8,9 @@ from functools import partial
 from typing import Any
 
 from skep.domain.base import replace
+from skep.domain.compatibility import EarlierRelease
 from skep.domain.identity import Caller, Role, caller_of, current_caller
-from skep.errors import BudgetExceeded, CallError, Rejected, StreamBroken
+from skep.errors import BudgetExceeded, CallError, Code, Rejected, StreamBroken
 from skep.identity.adapters.credentials import Credentials, FixedCredentials
 from skep.identity.certificates import read_caller
 from skep.rpc.errors import abort, grpc
@@ -48,9 +49,12 @@ _SERVER_OPTIONS = (
 # The metadata key for the original caller of a forwarded call. gRPC requires the "-bin" suffix for
 # binary values.
 CALLER = "skep-caller-bin"
-# The metadata that marks a call as MessagePack; the default is protobuf. gRPC normally signals this
-# with a content type suffix, which cannot be set from Python.
-MSGPACK = ("skep-encoding", "msgpack")
+# The prefix of a method's path that marks a call as MessagePack; the default is protobuf. gRPC
+# normally signals this with a content type suffix, which cannot be set from Python. A server of a
+# release before 0.4.0 does not know these paths, so it cannot act on a request that it misreads.
+MSGPACK = "/msgpack."
+# How clients of those releases marked their calls.
+_EARLIER_MSGPACK = ("skep-encoding", "msgpack")
 # Marks a unary call as JSON. Used by short-lived commands and by clients without protobuf.
 JSON = ("skep-encoding", "json")
 
@@ -197,22 +201,28 @@ class _Handler(grpc.GenericRpcHandler):
         self._service = service
         self._gate = gate
         self._handlers: dict[str, Any] = {
-            f"/{method}": grpc.unary_unary_rpc_method_handler(_serve_call(method, handler, gate))
+            method: grpc.unary_unary_rpc_method_handler(_serve_call(method, handler, gate))
             for method, handler in service.calls.items()
         } | {
-            f"/{method}": grpc.stream_stream_rpc_method_handler(
-                _serve_stream(method, handler, gate)
-            )
+            method: grpc.stream_stream_rpc_method_handler(_serve_stream(method, handler, gate))
             for method, handler in service.streams.items()
         }
 
     def service(self, handler_call_details: Any) -> Any:
-        handler = self._handlers.get(handler_call_details.method)
-        if handler is None or MSGPACK in handler_call_details.invocation_metadata:
-            return handler
+        path: str = handler_call_details.method
+        if path.startswith(MSGPACK):
+            method = path.removeprefix(MSGPACK)
+            return self._handlers.get(method) or _reject_call(
+                method, CallError(Code.UNIMPLEMENTED, f"unknown method {method[:100]!r}")
+            )
+        method = path.removeprefix("/")
+        if _EARLIER_MSGPACK in handler_call_details.invocation_metadata:
+            reason = str(EarlierRelease("the server rejected the call because the caller runs"))
+            return _reject_call(method, CallError(Code.FAILED_PRECONDITION, reason))
+        if (handler := self._handlers.get(method)) is None:
+            return None
         from skep.api.methods import METHODS
 
-        method = handler_call_details.method.removeprefix("/")
         if method not in METHODS:
             return handler  # Forwarded calls only come from managers, which use MessagePack.
         if method in self._service.calls:
@@ -238,6 +248,15 @@ class _Handler(grpc.GenericRpcHandler):
             )
 
         return grpc.stream_stream_rpc_method_handler(_serve_stream(method, handle, self._gate))
+
+
+def _reject_call(method: str, error: CallError) -> Any:
+    """Return a handler that fails a unary or streaming call without reading its requests."""
+
+    async def serve(_requests: Any, context: Any) -> None:
+        await abort(method, context, error)
+
+    return grpc.stream_stream_rpc_method_handler(serve)
 
 
 def _serve_call(

@@ -23,11 +23,10 @@ from skep.domain.identity import manager_host, original_caller
 from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken
 from skep.identity.adapters.credentials import Credentials, FixedCredentials, IdentityMetadata
 from skep.rpc.errors import (
+    find_rejection,
     from_rpc_error,
     grpc,
-    handler_error,
     is_connect_failure,
-    is_from_handler,
 )
 from skep.rpc.server import CALLER, MSGPACK, OPTIONS, listen
 from skep.runtime.env import Channel, Listener, Service, Stream
@@ -85,7 +84,7 @@ class _GrpcChannel:
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         try:
-            rpc: Any = self._get_channel().unary_unary(f"/{method}")
+            rpc: Any = self._get_channel().unary_unary(_path(method))
             response = await rpc(request, timeout=deadline_s, metadata=_metadata(method))
         except grpc.aio.AioRpcError as error:
             self._raise_if_certificate_error(error)
@@ -98,7 +97,7 @@ class _GrpcChannel:
         return bytes(response)
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
-        rpc: Any = self._get_channel().stream_stream(f"/{method}")(metadata=_metadata(method))
+        rpc: Any = self._get_channel().stream_stream(_path(method))(metadata=_metadata(method))
         try:
             async with asyncio.timeout(deadline_s):
                 await rpc.wait_for_connection()
@@ -195,10 +194,15 @@ def _explain_rejection(metadata: IdentityMetadata, details: str, now: str) -> st
     return ""
 
 
+def _path(method: str) -> str:
+    """Return a method's HTTP/2 path. gRPC's standard services only use protobuf."""
+    return f"/{method}" if method.startswith("grpc.") else f"{MSGPACK}{method}"
+
+
 def _metadata(method: str) -> tuple[tuple[str, str | bytes], ...]:
-    """Return a call's metadata: its encoding and, if it is forwarded, the original caller."""
+    """Return a call's metadata, which names the original caller if the call is forwarded."""
     original = original_caller(method)
-    return (MSGPACK, (CALLER, original)) if original else (MSGPACK,)
+    return ((CALLER, original),) if original else ()
 
 
 def _is_cancelled() -> bool:
@@ -262,16 +266,15 @@ class _ClientStream:
             rpc.cancel()
 
     def _convert_error(self, error: grpc.aio.AioRpcError) -> CallError | StreamBroken:
-        if is_from_handler(error.trailing_metadata()):
-            return from_rpc_error(self.peer, error)
-        return StreamBroken(f"{self.peer}: {error.details()}")
+        rejection = find_rejection(
+            self.peer, error.code(), error.details(), error.trailing_metadata()
+        )
+        return rejection or StreamBroken(f"{self.peer}: {error.details()}")
 
     async def _final_error(self) -> CallError | StreamBroken:
         """Return the error to raise when writing to a finished stream."""
         if self._rpc.cancelled():
             return StreamBroken(f"{self.peer}: connection closed locally")
         code, text = await self._rpc.code(), await self._rpc.details()
-        metadata = await self._rpc.trailing_metadata()
-        if is_from_handler(metadata):
-            return handler_error(code, text, metadata)
-        return StreamBroken(f"{self.peer}: {text or 'stream closed'}")
+        rejection = find_rejection(self.peer, code, text, await self._rpc.trailing_metadata())
+        return rejection or StreamBroken(f"{self.peer}: {text or 'stream closed'}")

@@ -18,10 +18,12 @@ import zlib
 import msgspec
 
 from skep.domain.base import ClusterId, NodeId, decoder, encode
+from skep.domain.compatibility import EarlierRelease
 from skep.errors import Rejected
 from skep.runtime import quarantine
 from skep.runtime.env import Disk, File
 from skep.worker.core.state import (
+    OLDEST_STATE_FORMAT,
     STATE_FORMAT,
     AgentState,
     Change,
@@ -62,7 +64,7 @@ class StateStore:
         """Load the state without writing, so that an agent can start on a full disk.
 
         Raises:
-            Rejected: The file belongs to a different node.
+            Rejected: The file belongs to a different node, or to an incompatible release.
         """
         header = StateHeader(format=STATE_FORMAT, cluster_id=cluster_id, node_id=node_id)
         store = cls(disk, header)
@@ -118,10 +120,12 @@ class StateStore:
             raise _UnreadableState("missing header")
         try:
             header = _decode_header(records[0])
+            if header.format < OLDEST_STATE_FORMAT:
+                raise EarlierRelease("the agent's state was written by")
             changes = [_decode_change(record) for record in records[1:]]
         except msgspec.DecodeError as error:
             raise _UnreadableState(str(error)) from None
-        if not 1 <= header.format <= STATE_FORMAT:
+        if header.format > STATE_FORMAT:
             raise _UnreadableState(
                 f"unsupported format {header.format}: this version supports up to {STATE_FORMAT}"
             )

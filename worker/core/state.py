@@ -12,7 +12,8 @@ from skep.domain.base import ClusterId, NodeId, Struct, TaskId
 from skep.domain.messages.session import Assignment, TaskReport
 from skep.domain.rows.objects import TaskStatus
 
-STATE_FORMAT = 1
+STATE_FORMAT = 2
+OLDEST_STATE_FORMAT = 2
 
 
 class StateHeader(Struct, frozen=True, kw_only=True):

@@ -86,6 +86,9 @@ def bring_up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
 
 
 def _up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
+    from skep.identity.adapters.credentials import check_identity_release
+
+    check_identity_release(home.identity)
     deadline = time.monotonic() + options.timeout
     with home.locked(), local.open_cluster(home, _desired_cluster(options)) as cluster:
         if cluster.docker:

@@ -11,14 +11,22 @@ from pathlib import Path
 import msgspec
 
 from skep.cli.errors import Exit, Failure
+from skep.domain.compatibility import EarlierRelease
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import read_identity_metadata, write_identity
 
-FORMAT = 1
+FORMAT = 2
+OLDEST_FORMAT = 2
 SUFFIX = ".skep"
 # Ten times the size of a typical credentials file.
 _LIMIT_BYTES = 1 << 18
+
+
+class _Format(msgspec.Struct, frozen=True):
+    """The part of a credentials file that is the same in every format."""
+
+    format: int
 
 
 class UserFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,10 +102,12 @@ def write(path: Path, credentials: UserFile) -> None:
 
 
 def read(path: Path) -> UserFile:
-    """Read and validate a credentials file. Raises Failure or OSError."""
+    """Read and validate a credentials file. Raises Failure, EarlierRelease or OSError."""
     with open(path, "rb") as file:
         data = file.read(_LIMIT_BYTES)
     try:
+        if msgspec.json.decode(data, type=_Format).format < OLDEST_FORMAT:
+            raise EarlierRelease(f"{path} was written by")
         credentials = msgspec.json.decode(data, type=UserFile)
     except msgspec.DecodeError as error:
         raise Failure(

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from skep.domain.base import Struct
+from skep.domain.compatibility import EarlierRelease
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.errors import Rejected
 from skep.identity.adapters.privatekey import is_encrypted_key
@@ -33,11 +34,14 @@ log = logging.getLogger(__name__)
 
 # Every process on a machine picks up a renewed certificate or a new root within this time.
 POLL_INTERVAL_S = 5.0
+IDENTITY_FORMAT = 1
 
 
 class IdentityMetadata(Struct, frozen=True, kw_only=True):
     """The content of identity.json. Times are Unix timestamps in nanoseconds."""
 
+    format: int
+    """Has no default, so that it is always written. Releases before 0.4.0 did not write it."""
     identity: Identity
     starts_at_ns: int
     expires_at_ns: int
@@ -159,8 +163,25 @@ class FixedCredentials:
         caller = read_caller(tls_material.chain)
         self.identity = caller.identity
         self.metadata = IdentityMetadata(
-            identity=caller.identity, starts_at_ns=0, expires_at_ns=caller.expires_at_ns
+            format=IDENTITY_FORMAT,
+            identity=caller.identity,
+            starts_at_ns=0,
+            expires_at_ns=caller.expires_at_ns,
         )
+
+
+def check_identity_release(directory: Path) -> None:
+    """Raise EarlierRelease if an incompatible release wrote the identity in this directory.
+
+    Every daemon has an identity, so this check protects all of its state. Daemons run it before
+    they write anything. A missing or corrupt identity is reported when it is loaded.
+    """
+    try:
+        fields = msgspec.json.decode(_read(directory / "identity.json"), type=dict[str, object])
+    except (Rejected, msgspec.DecodeError):
+        return
+    if "identity" in fields and "format" not in fields:
+        raise EarlierRelease(f"{directory} was written by")
 
 
 def read_identity_metadata(directory: Path) -> IdentityMetadata:
@@ -168,6 +189,7 @@ def read_identity_metadata(directory: Path) -> IdentityMetadata:
     try:
         return msgspec.json.decode(_read(directory / "identity.json"), type=IdentityMetadata)
     except msgspec.DecodeError as error:
+        check_identity_release(directory)
         raise Rejected(f"{directory}/identity.json: {error}") from None
 
 
@@ -179,6 +201,7 @@ def write_identity(directory: Path, issued: IssuedIdentity, key: bytes | None = 
         OSError: A file cannot be written.
     """
     metadata = IdentityMetadata(
+        format=IDENTITY_FORMAT,
         identity=issued.identity,
         starts_at_ns=issued.starts_at_ns,
         expires_at_ns=issued.expires_at_ns,

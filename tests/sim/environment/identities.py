@@ -17,7 +17,7 @@ from skep.domain.identity import (
 )
 from skep.domain.rows.authority import Authority, JoinKey
 from skep.domain.rows.users import FIRST_ADMIN
-from skep.identity.adapters.credentials import IdentityMetadata
+from skep.identity.adapters.credentials import IDENTITY_FORMAT, IdentityMetadata
 from skep.identity.certificates import BACKDATING_S
 from skep.runtime.env import Ids
 
@@ -43,7 +43,7 @@ class SimIdentity:
         name = FIRST_ADMIN if role is Role.ADMIN else machine
         self.identity = Identity(cluster_id=CLUSTER, role=role, name=name)
         self.metadata = IdentityMetadata(
-            identity=self.identity, starts_at_ns=0, expires_at_ns=FAR_NS
+            format=IDENTITY_FORMAT, identity=self.identity, starts_at_ns=0, expires_at_ns=FAR_NS
         )
         # Admins are root on a manager's machine, so they never need to renew.
         self.key = "" if role is Role.ADMIN else machine
@@ -56,6 +56,7 @@ class SimIdentity:
     def take(self, issued: IssuedIdentity) -> None:
         """Replace the identity, as `write_identity` does in a directory."""
         self.metadata = IdentityMetadata(
+            format=IDENTITY_FORMAT,
             identity=issued.identity,
             starts_at_ns=issued.starts_at_ns,
             expires_at_ns=issued.expires_at_ns,

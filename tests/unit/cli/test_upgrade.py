@@ -199,9 +199,9 @@ def write_package(path: Path, control: str) -> Path:
 
 
 def test_read_package_returns_release_and_architecture(tmp_path: Path) -> None:
-    control = "Package: skep\nVersion: 0.2.0\nArchitecture: arm64\n"
+    control = "Package: skep\nVersion: 0.4.1\nArchitecture: arm64\n"
     package_file = read_package(write_package(tmp_path / "a.deb", control))
-    assert (package_file.release, package_file.arch) == ("0.2.0", "arm64")
+    assert (package_file.release, package_file.arch) == ("0.4.1", "arm64")
 
 
 @pytest.mark.parametrize("data", [b"", b"!<arch>\n", b"PK\x03\x04" + bytes(100)])

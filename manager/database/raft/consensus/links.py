@@ -300,8 +300,8 @@ class Links:
                 frame = codec.decode(data)
                 if isinstance(frame, codec.Refused):
                     if frame.is_final:
-                        self._hooks.evicted(frame.why)
-                    raise codec.FrameInvalid(f"rejected by the peer: {frame.why}")
+                        self._hooks.evicted(frame.reason)
+                    raise codec.FrameInvalid(f"rejected by the peer: {frame.reason}")
                 if not isinstance(frame, codec.Ping) and peer not in self._removed:
                     self._hooks.received(peer, frame)
         except (StreamBroken, CallError) as error:

@@ -11,11 +11,11 @@ from typing import Annotated, Any
 
 import msgspec
 
+from skep.domain.compatibility import EarlierRelease
 from skep.errors import Rejected
 
-VERSION = 2
-# In version 1, managers called each other using protobuf.
-OLDEST_VERSION = 2
+VERSION = 3
+OLDEST_VERSION = 3
 
 # An append carries up to 2 MiB of commands, plus the command that crosses that limit (1.5 MiB).
 FRAME_LIMIT_BYTES = 4 * 1024 * 1024
@@ -48,7 +48,7 @@ class Refused(Frame, frozen=True, tag="refused"):
     If `is_final` is set, the rejection is permanent for the peer's current disk.
     """
 
-    why: str
+    reason: str
     is_final: bool = False
 
 
@@ -219,10 +219,12 @@ def validate_hello(frame: AnyFrame, cluster: str, me: int, expected: int | None)
         FrameInvalid: The peer is not allowed to connect.
     """
     if isinstance(frame, Refused):
-        raise FrameInvalid(f"rejected by the peer: {frame.why}")
+        raise FrameInvalid(f"rejected by the peer: {frame.reason}")
     if not isinstance(frame, Hello):
         raise FrameInvalid(f"expected a hello, got {type(frame).__name__}")
-    if not OLDEST_VERSION <= frame.version <= VERSION:
+    if frame.version < OLDEST_VERSION:
+        raise FrameInvalid(str(EarlierRelease("the peer runs")))
+    if frame.version > VERSION:
         raise FrameInvalid(
             f"unsupported Raft protocol version {frame.version} (expected {VERSION})"
         )

@@ -28,13 +28,15 @@ from typing import Any
 
 import msgspec
 
+from skep.domain.compatibility import EarlierRelease
 from skep.errors import Fatal
 from skep.manager.database.raft.core.encryption import Cipher, WrongKey
 from skep.manager.database.raft.core.log import Base, Log, LogEntry
 from skep.manager.database.raft.core.members import NO_MEMBERS, Members
 from skep.manager.database.raft.core.model import REJOIN
 
-FORMAT = 3
+FORMAT = 4
+OLDEST_FORMAT = 4
 
 _MAGIC = b"\xf5SKj"
 # Magic, checksum (of the following fields, the body, and the record's offset), body length, batch
@@ -236,9 +238,13 @@ class Replay:
 
 
 def _check_owner(opened: Opened, owner: Opened) -> None:
-    """Raise JournalCorrupt if the journal belongs to another node or has an unsupported format."""
-    if opened.format != FORMAT:
-        raise JournalCorrupt(f"unsupported format {opened.format}; this release supports {FORMAT}")
+    """Raise JournalCorrupt or EarlierRelease unless this node and release can use the journal."""
+    if opened.format < OLDEST_FORMAT:
+        raise EarlierRelease("the database was written by")
+    if opened.format > FORMAT:
+        raise JournalCorrupt(
+            f"unsupported format {opened.format}; this release supports up to {FORMAT}"
+        )
     if (opened.cluster, opened.raft_id) != (owner.cluster, owner.raft_id):
         raise JournalCorrupt(
             f"it belongs to node {opened.raft_id} of cluster {opened.cluster!r},"

@@ -264,13 +264,13 @@ def test_removed_manager_cannot_open_raft_link(tmp_path: Path) -> None:
             await stage.node.store.update(lambda tx: tx.create(revocation))
             refused = await handshake(identities.credentials(Role.MANAGER, "n9"))
             assert isinstance(refused, Refused)
-            assert "it was demoted" in refused.why
+            assert "it was demoted" in refused.reason
             expired = await handshake(identities.credentials(Role.MANAGER, "n8", lifetime_s=-5))
             assert isinstance(expired, Refused)
-            assert "has expired" in expired.why
+            assert "has expired" in expired.reason
             ghost = await handshake(identities.credentials(Role.MANAGER, "ghost"))
             assert isinstance(ghost, Refused)
-            assert "is unknown" in ghost.why
+            assert "is unknown" in ghost.reason
             n7 = await stage.record(identities.credentials(Role.MANAGER, "n7"))
             assert not isinstance(await handshake(n7), Refused)
 

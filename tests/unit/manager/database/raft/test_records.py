@@ -189,7 +189,7 @@ def test_inconsistent_records_are_rejected(batches: Batches) -> None:
     [
         (Opened(records.FORMAT, "other", 7), "belongs to node 7 of cluster 'other'"),
         (Opened(records.FORMAT, "c", 8), "belongs to node 8"),
-        (Opened(records.FORMAT + 1, "c", 7), "unsupported format 4"),
+        (Opened(records.FORMAT + 1, "c", 7), "unsupported format 5"),
     ],
 )
 def test_journal_of_another_node_is_rejected(opened: Opened, reason: str) -> None:

@@ -1,0 +1,34 @@
+"""The oldest release that this one works with, and the error for anything older.
+
+Stored and transmitted formats are stable from `OLDEST_RELEASE` on. State, peers and packages of an
+earlier release are rejected before anything is changed.
+"""
+
+from __future__ import annotations
+
+import re
+
+from skep.errors import Rejected
+
+OLDEST_RELEASE = "0.4.0"
+
+
+class EarlierRelease(Rejected):
+    """A file, a package or a peer belongs to a release before `OLDEST_RELEASE`."""
+
+    def __init__(self, subject: str) -> None:
+        """`subject` begins the message, as in "the backup was written by"."""
+        super().__init__(
+            f"{subject} a Skep release before {OLDEST_RELEASE}, which is incompatible with "
+            f'{OLDEST_RELEASE} and later; see "Migrate from an earlier release" in CHANGELOG.md'
+        )
+
+
+def check_package_release(release: str) -> None:
+    """Raise EarlierRelease if a package with this version cannot be installed on a node."""
+    if _parse_release(release) < _parse_release(OLDEST_RELEASE):
+        raise EarlierRelease(f"the package (version {release[:64]}) contains")
+
+
+def _parse_release(release: str) -> list[int]:
+    return [int(number) for number in re.findall("[0-9]{1,9}", release)[:3]]
