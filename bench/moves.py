@@ -37,7 +37,7 @@ def time_move(cluster: LocalCluster, db: StatefulService, names: list[str]) -> f
         before = (old / name).stat()
         (old / name).write_bytes(os.urandom(FILE_BYTES))
         os.utime(old / name, ns=(before.st_atime_ns, before.st_mtime_ns))
-    cluster.sdk.moves.wait(move.id)
+    cluster.sdk.operations.wait(move.id)
     *_, (_, stopped_at), (_, started_at) = db.read_log()
     filecmp.clear_cache()
     assert filecmp.cmpfiles(old, new, names, shallow=False)[0] == names

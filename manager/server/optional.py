@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from skep.domain.rows.backups import BackupSeries, BackupSettings
-from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Task
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery, RecoveryPhase
@@ -45,7 +45,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
-        defer("moves", _create_mover, {VolumeMove: lambda move: not move.is_finished}),
+        defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
         defer("reboots", _create_reboot_driver, {Reboot: lambda reboot: not reboot.is_finished}),
         defer("rebalance", _create_rebalancer, {Rebalance: bool}),
         defer("restores", _create_restorer, {Restore: lambda restore: not restore.is_finished}),
@@ -93,10 +93,10 @@ def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[
     return SleepController(execs, keys, term)
 
 
-def _create_mover(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.operations.moves.actor import VolumeMover
+def _create_operations(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.operations.actor import OperationController
 
-    return VolumeMover(keys, execs, term)
+    return OperationController(execs, keys, term)
 
 
 def _create_reboot_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

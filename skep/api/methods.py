@@ -4,8 +4,9 @@ To add a user-facing method such as RestartTask:
 
 1. Add a row here. Define the messages as structs in `skep.domain`, and run `make api` to
    regenerate proto/skep/v1 for clients in other languages.
-2. Declare who can call it in `skep.manager.orchestration.identity.permissions`. A write must also
-   declare its target in `skep.manager.workloads.authorization.core.targets`.
+2. Declare who can call it in `skep.manager.orchestration.identity.permissions`. A write that
+   deployers can call must also declare its target in
+   `skep.manager.workloads.authorization.core.targets`.
 3. Implement it. A write is a function such as `restart_task` in skep/manager/api/control/core/,
    registered in `skep.manager.api.control.service`. A read is a method in
    `skep.manager.api.control.reads`.
@@ -53,6 +54,7 @@ from skep.domain.rows import (
     nodes,
     notifications,
     objects,
+    operations,
     pool,
     rebalance,
     reboots,
@@ -164,9 +166,12 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "RecoverService": Method(restores.RecoverServiceRequest, Restore),
         "CreateVolume": Method(files.CreateVolumeRequest, files.VolumeView),
         "RemoveVolume": Method(control.RemoveRequest, control.RemoveResponse),
-        "MoveVolumes": Method(moves.MoveVolumesRequest, moves.VolumeMovesResponse),
-        "ListVolumeMoves": Method(moves.ListVolumeMovesRequest, moves.VolumeMovesResponse),
-        "CancelVolumeMove": Method(control.RemoveRequest, moves.VolumeMovesResponse),
+        "ListOperations": Method(
+            operations.ListOperationsRequest, operations.ListOperationsResponse
+        ),
+        "GetOperation": Method(control.GetRequest, operations.Operation),
+        "CancelOperation": Method(operations.CancelOperationRequest, operations.Operation),
+        "MoveVolumes": Method(moves.MoveVolumesRequest, operations.ListOperationsResponse),
         "RemoveOldCopy": Method(moves.RemoveOldCopyRequest, control.RemoveResponse),
         "PlanDrain": Method(moves.PlanDrainRequest, moves.PlanDrainResponse),
         "PlanReboot": Method(reboots.PlanRebootRequest, reboots.PlanRebootResponse),

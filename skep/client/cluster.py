@@ -23,6 +23,7 @@ from skep.client.membership import Membership
 from skep.client.moves import Moves
 from skep.client.notifications import Notifications
 from skep.client.objects import Networks, Nodes, Services, Tasks
+from skep.client.operations import Operations
 from skep.client.runs import Runs
 from skep.client.stacks import Stacks
 from skep.client.storage import Configs, Registries, Secrets, Volumes
@@ -141,6 +142,7 @@ class Cluster:
         self.registries = Registries(caller)
         self.volumes = Volumes(caller)
         self.moves = Moves(caller)
+        self.operations = Operations(caller)
         self.images = Images(caller)
         self.history = History(caller)
         self.notifications = Notifications(caller)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from skep.domain.messages.control import ServiceView
+from skep.domain.rows.operations import Operation
 from skep.errors import CallError, Code
 
 
@@ -80,6 +81,18 @@ class ServerError(ClientError):
 
 class BuildFailed(ClientError):
     """An image could not be built or exported on this machine. Nothing was deployed."""
+
+
+class OperationFailed(FailedPrecondition):
+    """An operation has failed or was canceled.
+
+    Attributes:
+        operation: The finished operation.
+    """
+
+    def __init__(self, message: str, operation: Operation) -> None:
+        super().__init__(message)
+        self.operation = operation
 
 
 class WaitError(ClientError):

@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from skep.client.calls import ResourceClient
-from skep.client.errors import FailedPrecondition, NotFound
-from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.messages.control import RemoveResponse
 from skep.domain.rows.moves import (
-    ListVolumeMovesRequest,
-    MovePhase,
     MoveVolumesRequest,
     PlanDrainRequest,
     PlanDrainResponse,
     RemoveOldCopyRequest,
-    VolumeMove,
-    VolumeMovesResponse,
 )
-
-POLL_INTERVAL_S = 0.25
+from skep.domain.rows.operations import ListOperationsResponse, Operation
 
 
 class Moves(ResourceClient):
@@ -33,7 +26,7 @@ class Moves(ResourceClient):
         source: str = "",
         overwrite: bool = False,
         ignore_budget: bool = False,
-    ) -> VolumeMove:
+    ) -> Operation:
         """Start moving a volume, along with its services and their other volumes.
 
         The move continues if the client disconnects.
@@ -46,7 +39,7 @@ class Moves(ResourceClient):
             ignore_budget: Stop tasks even if that exceeds a disruption budget.
 
         Returns:
-            The new move.
+            The new move. Use `cluster.operations` to wait for it or to cancel it.
 
         Raises:
             NotFound: The volume or a node does not exist.
@@ -60,11 +53,12 @@ class Moves(ResourceClient):
             overwrite=overwrite,
             ignore_budget=ignore_budget,
         )
-        return (await self._caller.call("MoveVolumes", request, VolumeMovesResponse)).moves[0]
+        response = await self._caller.call("MoveVolumes", request, ListOperationsResponse)
+        return response.operations[0]
 
     async def drain(
         self, nodes: Sequence[str], *, overwrite: bool = False, ignore_budget: bool = False
-    ) -> tuple[VolumeMove, ...]:
+    ) -> tuple[Operation, ...]:
         """Start moving the volumes off some nodes. Each node is drained if all its moves complete.
 
         Args:
@@ -73,7 +67,7 @@ class Moves(ResourceClient):
             ignore_budget: Stop tasks even if that exceeds a disruption budget.
 
         Returns:
-            The new moves.
+            The new moves, and for each node that has any, the evacuation that is their parent.
 
         Raises:
             NotFound: A node does not exist.
@@ -85,7 +79,7 @@ class Moves(ResourceClient):
             overwrite=overwrite,
             ignore_budget=ignore_budget,
         )
-        return (await self._caller.call("MoveVolumes", request, VolumeMovesResponse)).moves
+        return (await self._caller.call("MoveVolumes", request, ListOperationsResponse)).operations
 
     async def plan_drain(
         self, nodes: Sequence[str], *, move_volumes: bool = False
@@ -104,65 +98,6 @@ class Moves(ResourceClient):
         """
         request = PlanDrainRequest(nodes=tuple(nodes), move_volumes=move_volumes)
         return (await self._caller.call("PlanDrain", request, PlanDrainResponse)).warnings
-
-    async def list(self, *, allow_stale: bool = False) -> tuple[VolumeMove, ...]:
-        """List active and recent moves.
-
-        Args:
-            allow_stale: Read from the connected manager's local state, which may be out of date.
-
-        Returns:
-            The moves, oldest first.
-
-        Raises:
-            PermissionDenied: The caller is not an admin.
-        """
-        request = ListVolumeMovesRequest(allow_stale=allow_stale)
-        return (await self._caller.call("ListVolumeMoves", request, VolumeMovesResponse)).moves
-
-    async def wait(
-        self, move_id: str, *, progress: Callable[[VolumeMove], object] | None = None
-    ) -> VolumeMove:
-        """Wait until a move has completed. The managers enforce a deadline for each of its phases.
-
-        Args:
-            move_id: ID of the move.
-            progress: Called with the current state of the move after each poll.
-
-        Returns:
-            The completed move.
-
-        Raises:
-            NotFound: The move does not exist.
-            FailedPrecondition: The move has failed or was canceled.
-        """
-        while True:
-            move = next((move for move in await self.list() if move.id == move_id), None)
-            if move is None:
-                raise NotFound(f"move {move_id!r} not found")
-            if move.phase is MovePhase.COMPLETED:
-                return move
-            if move.phase is MovePhase.FAILED:
-                outcome = "moved to the new node, but" if move.is_committed else "was not moved:"
-                raise FailedPrecondition(f"{', '.join(move.names)} {outcome} {move.message}")
-            if progress is not None and inspect.isawaitable(result := progress(move)):
-                await result
-            await self._caller.clock.sleep(POLL_INTERVAL_S)
-
-    async def cancel(self, volume: str) -> VolumeMove:
-        """Cancel the move of a volume. Stopped services restart where they were.
-
-        Args:
-            volume: Name, ID, or unique ID prefix of the volume.
-
-        Returns:
-            The canceled move.
-
-        Raises:
-            FailedPrecondition: There is no such move, or its services are starting on the target.
-        """
-        request = RemoveRequest(request_id=self._caller.ids.new_id(), ref=volume)
-        return (await self._caller.call("CancelVolumeMove", request, VolumeMovesResponse)).moves[0]
 
     async def remove_old_copy(self, volume: str, node: str) -> RemoveResponse:
         """Schedule the deletion of the files that a move has left on a node.

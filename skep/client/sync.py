@@ -42,6 +42,7 @@ from skep.client import (
     moves,
     notifications,
     objects,
+    operations,
     rebalance,
     reboots,
     recovery,
@@ -385,15 +386,21 @@ class Registries(Blocking[files.Registries]):
     logout = blocking(files.Registries.logout)
 
 
+class Operations(Blocking[operations.Operations]):
+    """Lists, follows and cancels long-running operations."""
+
+    list = blocking(operations.Operations.list)
+    get = blocking(operations.Operations.get)
+    wait = blocking(operations.Operations.wait, callback="progress")
+    cancel = blocking(operations.Operations.cancel)
+
+
 class Moves(Blocking[moves.Moves]):
     """Operations that move volumes between nodes."""
 
     start = blocking(moves.Moves.start)
     drain = blocking(moves.Moves.drain)
     plan_drain = blocking(moves.Moves.plan_drain)
-    list = blocking(moves.Moves.list)
-    wait = blocking(moves.Moves.wait, callback="progress")
-    cancel = blocking(moves.Moves.cancel)
     remove_old_copy = blocking(moves.Moves.remove_old_copy)
 
 
@@ -568,6 +575,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.notifications = Notifications(inner.notifications, loop)
         self.registries = Registries(inner.registries, loop)
         self.moves = Moves(inner.moves, loop)
+        self.operations = Operations(inner.operations, loop)
         self.reboots = Reboots(inner.reboots, loop)
         self.rebalancing = Rebalancing(inner.rebalancing, loop)
         self.volumes = Volumes(inner.volumes, loop)

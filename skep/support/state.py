@@ -24,7 +24,7 @@ _READS: dict[str, tuple[str, dict[str, Any]]] = {
     "networks": ("Control/ListNetworks", {}),
     "network-doctor": ("Control/DiagnoseNetwork", {}),
     "volumes": ("Control/ListVolumes", {}),
-    "moves": ("Control/ListVolumeMoves", {}),
+    "operations": ("Control/ListOperations", {"include_finished": True}),
     "backups": ("Control/ListBackups", {}),
     "backup-policy": ("Control/GetBackupPolicy", {}),
     "backup-destinations": ("Control/ListBackupDestinations", {}),

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from skep.client import FailedPrecondition
-from skep.domain.rows.moves import MovePhase
+from skep.client import OperationFailed
+from skep.domain.rows.operations import OperationPhase
 from tests.backups.conftest import MakeCluster
 from tests.compose.cluster import Cluster
 from tests.support.dockerd import BUSYBOX
@@ -70,9 +70,9 @@ def describe_tree(root: Path) -> dict[str, object]:
     return tree
 
 
-def wait_for_phase(cluster: LocalCluster, phase: MovePhase) -> None:
+def wait_for_phase(cluster: LocalCluster, phase: OperationPhase) -> None:
     def has_arrived() -> bool:
-        move = cluster.sdk.moves.list()[-1]
+        move = cluster.sdk.operations.list(include_finished=True)[-1]
         assert not move.is_finished, move
         return move.phase is phase
 
@@ -89,7 +89,7 @@ def test_all_files_and_late_changes_arrive(cluster: LocalCluster) -> None:
         db.delay_exit(),
     ):
         move = cluster.sdk.moves.start(db.volume, db.target)
-        wait_for_phase(cluster, MovePhase.STOPPING)
+        wait_for_phase(cluster, OperationPhase.STOPPING)
         before = os.stat(file.fileno())
         mapped[:4] = b"late"
         # Writes to a dirty page keep the time, but here the target syncs the same disk.
@@ -102,7 +102,7 @@ def test_all_files_and_late_changes_arrive(cluster: LocalCluster) -> None:
         (root / "program").write_bytes(b"new")
         os.setxattr(root / "program", "security.capability", NET_RAW)
         assert "is being moved" in cluster.run("service", "why", db.name).stdout
-    cluster.sdk.moves.wait(move.id)
+    cluster.sdk.operations.wait(move.id)
     copy = db.directory(db.target) / "files"
     assert describe_tree(copy) == describe_tree(root)
     assert (copy / "sparse").stat().st_blocks < 1000
@@ -113,7 +113,7 @@ def test_the_old_copy_is_kept_until_it_is_replaced_or_removed(cluster: LocalClus
     db = StatefulService(cluster, "back")
     cluster.skep("volume", "move", db.volume, db.target)
     assert f"old copy on {db.source}" in cluster.skep("volume", "ls")
-    assert "completed" in cluster.skep("volume", "moves")
+    assert "completed" in cluster.skep("operation", "ls", "--all")
     assert "--overwrite" in cluster.run("volume", "move", db.volume, db.source).stderr
     cluster.skep("volume", "move", db.volume, db.source, "--overwrite")
     cluster.skep("volume", "rm", db.volume, "--old-copy", db.target, "--force")
@@ -140,7 +140,7 @@ def test_foreign_files_and_missing_space_fail_before_the_stop(cluster: LocalClus
 def start_endless_final_pass(cluster: LocalCluster, db: StatefulService) -> str:
     with db.delay_exit():
         move = cluster.sdk.moves.start(db.volume, db.target)
-        wait_for_phase(cluster, MovePhase.STOPPING)
+        wait_for_phase(cluster, OperationPhase.STOPPING)
         with (db.directory(db.source) / "endless").open("wb") as file:
             file.truncate(ENDLESS_BYTES)
     eventually(lambda: is_being_read(db.directory(db.source) / "endless"), WITHIN_S, "rsync")
@@ -154,8 +154,7 @@ def is_being_read(path: Path) -> bool:
 
 def test_a_canceled_move_restarts_the_service_and_cleans_up(cluster: LocalCluster) -> None:
     db = StatefulService(cluster, "cancel")
-    start_endless_final_pass(cluster, db)
-    cluster.skep("volume", "move", db.volume, "--cancel")
+    cluster.skep("operation", "cancel", start_endless_final_pass(cluster, db))
     assert db.node() == db.source
     eventually(lambda: not db.directory(db.target).exists(), WITHIN_S, "the deletion")
     eventually(lambda: not is_being_read(db.directory(db.source) / "endless"), WITHIN_S, "exit")
@@ -171,10 +170,13 @@ def test_a_kill_during_the_final_pass(make_cluster: MakeCluster, victim: str) ->
     cluster.kill(name)
     if victim == "leader":
         eventually(cluster.has_leader, WITHIN_S, "a leader")
-        cluster.sdk.moves.wait(move_id)
+        cluster.sdk.operations.wait(move_id)
     else:
-        with pytest.raises(FailedPrecondition, match="was not moved"):
-            cluster.sdk.moves.wait(move_id)
+        with pytest.raises(OperationFailed) as failure:
+            cluster.sdk.operations.wait(move_id)
+        move = failure.value.operation.move
+        assert move is not None
+        assert not move.is_committed
     if victim == "source":
         cluster.start(name)
     assert db.node() == (db.target if victim == "leader" else db.source)

@@ -53,6 +53,7 @@ from skep.domain.rows import (
     nodes,
     notifications,
     objects,
+    operations,
     pool,
     problems,
     rebalance,
@@ -85,6 +86,7 @@ from skep.domain.spec import backups as backupspecs
 
 MODULES = (
     rebootsrows,
+    operations,
     rebalance,
     datapaths,
     mesh,

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from skep.domain.messages.control import ListTasksRequest
-from skep.domain.rows.moves import MovePhase, VolumeMove
 from skep.domain.rows.objects import Service, Task, TaskRole
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
 from skep.manager.api.control.core.task_lists import list_tasks
@@ -28,7 +28,7 @@ __all__ = ["stage"]
 class Scenario:
     """The service "db" at version 2, in the middle of a volume move or of rebalancing."""
 
-    def __init__(self, stage: Stage, phase: MovePhase | None) -> None:
+    def __init__(self, stage: Stage, phase: OperationPhase | None) -> None:
         self.stage = stage
         self.changes = {"mounts": (), "replicas": 2, "update": rebalancing.START_FIRST}
         if phase is not None:
@@ -56,7 +56,7 @@ class Scenario:
         for _ in range(40):
             moves.advance_moves(self.stage)
             run(self.stage, 2)
-        assert all(move.is_finished for move in self.stage.store.tables.all(VolumeMove))
+        assert all(move.is_finished for move in self.stage.store.tables.all(Operation))
         assert not any(task.is_extra for task in self.stage.tasks("db"))
         return serving(self.stage)
 
@@ -125,7 +125,7 @@ def remove_service(scenario: Scenario) -> None:
     assert scenario.stage.store.tables.named(Service, "db") is None
 
 
-@pytest.mark.parametrize("phase", [None, MovePhase.PREPARING, MovePhase.SYNCING])
+@pytest.mark.parametrize("phase", [None, OperationPhase.PREPARING, OperationPhase.SYNCING])
 @pytest.mark.parametrize(
     "command",
     [
@@ -141,21 +141,23 @@ def remove_service(scenario: Scenario) -> None:
     ],
 )
 def test_command_is_rejected_or_has_its_full_effect(
-    stage: Stage, command: Callable[[Scenario], None], phase: MovePhase | None
+    stage: Stage, command: Callable[[Scenario], None], phase: OperationPhase | None
 ) -> None:
     command(Scenario(stage, phase))
 
 
-@pytest.mark.parametrize("phase", [None, MovePhase.PREPARING])
-def test_extra_task_cannot_be_stopped_or_restarted(stage: Stage, phase: MovePhase | None) -> None:
+@pytest.mark.parametrize("phase", [None, OperationPhase.PREPARING])
+def test_extra_task_cannot_be_stopped_or_restarted(
+    stage: Stage, phase: OperationPhase | None
+) -> None:
     task = Scenario(stage, phase).extra_task()
     for command in (stage.restart_task, stage.remove_task):
         with pytest.raises(CallError, match=f"is a {task.role.value} task that belongs to"):
             command(task.id)
 
 
-@pytest.mark.parametrize("phase", [None, MovePhase.PREPARING])
-def test_queries_omit_extra_tasks_unless_asked(stage: Stage, phase: MovePhase | None) -> None:
+@pytest.mark.parametrize("phase", [None, OperationPhase.PREPARING])
+def test_queries_omit_extra_tasks_unless_asked(stage: Stage, phase: OperationPhase | None) -> None:
     task, tables = Scenario(stage, phase).extra_task(), stage.store.tables
     tx = Transaction(tables, 0)
     tx.update(task)

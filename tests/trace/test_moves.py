@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-from functools import partial
 from typing import Any
 
 import pytest
@@ -11,9 +9,10 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
-from skep.domain.rows.moves import MovePhase, MoveVolumesRequest, VolumeMove
+from skep.domain.rows.moves import MoveVolumesRequest, VolumeMove
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
@@ -27,6 +26,7 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, serving
+from tests.trace.support.operations import IDS, advance_operations, get_latest
 from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import DATA, db, deploy, run
 from tests.trace.test_stack_lifecycle import request
@@ -35,7 +35,6 @@ from tests.trace.test_storage_handover import BIND
 
 __all__ = ["stage"]
 
-IDS = map("move{}".format, itertools.count())
 WAL = replace(DATA, source="wal", target="/wal")
 ON_N1 = Placement(constraints=("node.id==n1",))
 
@@ -54,19 +53,20 @@ def start(stage: Stage, ref: str = "data", target: str = "n2", **options: Any) -
 
 def advance_moves(stage: Stage) -> None:
     """Take one step of each active move."""
-    for active in [row for row in stage.store.tables.all(VolumeMove) if not row.is_finished]:
-        if active.phase in (MovePhase.CHECKING, MovePhase.COPYING, MovePhase.SYNCING):
-            stage.store.commit(partial(steps.finish_work, move=active, new_id=IDS.__next__))
-        else:
-            stage.store.commit(partial(steps.advance, move=active))
+    advance_operations(stage, lambda step: steps.finish_job(step, size_bytes=0))
 
 
-def run_until(stage: Stage, phase: MovePhase = MovePhase.COMPLETED) -> VolumeMove:
+def state_of(operation: Operation) -> VolumeMove:
+    assert operation.move is not None
+    return operation.move
+
+
+def run_until(stage: Stage, phase: OperationPhase = OperationPhase.COMPLETED) -> Operation:
     """Advance all moves until the latest one is in a phase."""
     for _ in range(50):
         advance_moves(stage)
         stage.advance(0.5)
-        move: VolumeMove = list(stage.store.tables.all(VolumeMove))[-1]
+        move = get_latest(stage)
         if move.phase is phase:
             return move
         stage.run()
@@ -81,7 +81,7 @@ def nodes(stage: Stage, *names: str) -> set[str | None]:
 def test_volumes_and_services_that_belong_together_move_together(stage: Stage) -> None:
     deploy(stage, db(1, mounts=(DATA, WAL)), db(1, "archiver", mounts=(WAL,)))
     start(stage)
-    assert run_until(stage).names == ("data", "wal")
+    assert state_of(run_until(stage)).names == ("data", "wal")
     assert nodes(stage, "db") == nodes(stage, "archiver") == {"n2"}
 
 
@@ -109,7 +109,7 @@ def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
 def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
     deploy(stage, db(1))
     start(stage)
-    run_until(stage, MovePhase.COPYING)
+    run_until(stage, OperationPhase.COPYING)
     deploy(stage, db(1, replicas=4))
     assert "n2" not in nodes(stage)
 
@@ -130,15 +130,17 @@ def test_impossible_moves_are_rejected(stage: Stage, changes: dict[str, Any], me
         start(stage, source="n1")
 
 
-@pytest.mark.parametrize("phase", [MovePhase.PREPARING, MovePhase.STARTING])
-def test_a_rejected_task_leaves_the_service_where_it_was(stage: Stage, phase: MovePhase) -> None:
+@pytest.mark.parametrize("phase", [OperationPhase.PREPARING, OperationPhase.STARTING])
+def test_a_rejected_task_leaves_the_service_where_it_was(
+    stage: Stage, phase: OperationPhase
+) -> None:
     deploy(stage, db(1, restart=ONCE))
     start(stage)
     run_until(stage, phase)
     (task,) = (task for task in stage.tasks("db") if task.node_id == "n2")
     stage.report(task, TaskState.REJECTED, "no such image")
-    move = run_until(stage, MovePhase.FAILED)
-    assert ("no such image" in move.message, move.is_committed) == (True, False)
+    move = run_until(stage, OperationPhase.FAILED)
+    assert ("no such image" in move.error, state_of(move).is_committed) == (True, False)
     assert nodes(stage) == {"n1"}
     assert [removed.name for removed in stage.node("n2").removed_volumes] == ["data"]
 
@@ -146,18 +148,18 @@ def test_a_rejected_task_leaves_the_service_where_it_was(stage: Stage, phase: Mo
 def test_a_task_that_may_have_started_makes_the_move_final(stage: Stage) -> None:
     deploy(stage, db(1))
     start(stage)
-    run_until(stage, MovePhase.STARTING)
+    run_until(stage, OperationPhase.STARTING)
     stage.mark_down("n2")
-    assert run_until(stage, MovePhase.FAILED).is_committed
+    assert state_of(run_until(stage, OperationPhase.FAILED)).is_committed
     assert "n1" not in nodes(stage)
 
 
 def test_a_volume_that_is_added_during_the_copy_fails_the_move(stage: Stage) -> None:
     deploy(stage, db(1))
     start(stage)
-    run_until(stage, MovePhase.COPYING)
+    run_until(stage, OperationPhase.COPYING)
     deploy(stage, db(1, mounts=(DATA, WAL)))
-    assert "have changed" in run_until(stage, MovePhase.FAILED).message
+    assert "have changed" in run_until(stage, OperationPhase.FAILED).error
     assert nodes(stage) == {"n1"}
 
 
@@ -172,6 +174,7 @@ def test_a_drain_moves_a_member_to_a_free_node_and_keeps_its_address(stage: Stag
     start(stage, "", "", drain_nodes=(source,))
     assert stage.node(source).availability is Availability.ACTIVE
     run_until(stage)
+    advance_moves(stage)
     after = serving(stage)
     assert (after["db.1"].node_id, after["db.1"].address) == ("n4", before["db.1"].address)
     assert after["db.2"].id == before["db.2"].id

@@ -19,6 +19,7 @@ from skep.domain.rows.nodes import (
     Node,
 )
 from skep.domain.rows.objects import UnlockKey
+from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.pool import POOL_ID, REPORT_ATTRIBUTE, Brick, StoragePool
 from skep.domain.rows.reboots import (
     CancelRebootRequest,
@@ -312,13 +313,12 @@ def test_next_storage_node_waits_for_a_new_comparison(stage: Stage) -> None:
 
 
 def test_waits_for_a_move(stage: Stage) -> None:
-    move = VolumeMove(
-        id="m", volumes=(("data", ""),), source_id=NodeId("n2"), target_id=NodeId("n1")
-    )
+    state = VolumeMove(volumes=(("data", ""),), source_id=NodeId("n2"), target_id=NodeId("n1"))
+    move = Operation(id="m", kind=OperationKind.MOVE, move=state)
     stage.store.commit(lambda tx: tx.create(move))
     start(stage, "n1")
     assert run(stage, 2 * TIMEOUT_S).message == "waiting for the move of data"
-    stage.store.commit(lambda tx: tx.remove(VolumeMove, move.id))
+    stage.store.commit(lambda tx: tx.remove(Operation, move.id))
     assert run(stage).phase is RebootPhase.REBOOTING
 
 

@@ -23,7 +23,6 @@ from skep.domain.rows.objects import Config, Object, Registry, Secret, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Retryable
-from skep.manager.api.control import lazy
 from skep.manager.api.control.core import (
     budgets,
     canary,
@@ -37,6 +36,7 @@ from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.stored import adds_no_spec
+from skep.manager.api.control.features import CALL_DEADLINE_S, FEATURES, MethodType, get_method_name
 from skep.manager.api.control.images import ImageResolver
 from skep.manager.api.control.paths import PathProber
 from skep.manager.api.control.reads import Read, Reads
@@ -163,38 +163,34 @@ class Control:
         handlers: dict[str, CallHandler] = {}
         for service, changes in MUTATIONS.items():
             for change in changes:
-                method = f"{service}/{_method_name(change)}"
+                method = f"{service}/{get_method_name(change)}"
                 handlers.update(self._audit_denials(method, self._mutation(method, change)))
         handlers.update(self._audit_denials(PLAN, self._plan))
         for service, reads in self._reads.by_service().items():
             for read in reads:
-                handlers.update(self._read(f"{service}/{_method_name(read)}", read))
-        for name in lazy.LAZY_READS:
-            method = f"{lazy.SERVICE}/{name}"
-            handlers.update(self._read(method, functools.partial(self._call_lazily, name)))
-        for name in (*lazy.LAZY_MUTATIONS, *lazy.LAZY_CALLS):
-            handler = functools.partial(self._handle_lazily, name)
-            handlers.update(self._audit_denials(f"{lazy.SERVICE}/{name}", handler))
+                handlers.update(self._read(f"{service}/{get_method_name(read)}", read))
+        for method, feature in FEATURES.items():
+            if feature.type is MethodType.READ:
+                handlers.update(self._read(method, functools.partial(self._call_feature, method)))
+            else:
+                handler = functools.partial(self._handle_feature, method)
+                handlers.update(self._audit_denials(method, handler))
         return handlers
 
-    async def _handle_lazily(self, name: str, data: bytes) -> bytes:
-        method = f"{lazy.SERVICE}/{name}"
-        if module := lazy.LAZY_MUTATIONS.get(name):
-            return await self._mutation(method, lazy.load_handler(module, name))(data)
+    async def _handle_feature(self, method: str, data: bytes) -> bytes:
+        if FEATURES[method].type is MethodType.MUTATION:
+            return await self._mutation(method, FEATURES[method].load())(data)
         request = self._decode(METHODS[method].request, data)
         await catch_up(self._store)
-        return codec.encode(await self._call_lazily(name, request))
+        return codec.encode(await self._call_feature(method, request))
 
-    def _call_lazily(self, name: str, request: Struct) -> Any:
-        method = f"{lazy.SERVICE}/{name}"
-
+    def _call_feature(self, method: str, request: Struct) -> Any:
         async def mutate(change: Callable[..., Any], request: Struct) -> Struct:
             response = await self._mutation(method, change)(codec.encode(request))
             return codec.decode(METHODS[method].response, response)
 
         parts = self._env, self._store, self._leader, self._note, self._execs
-        module = lazy.LAZY_READS.get(name) or lazy.LAZY_CALLS[name]
-        return lazy.load_handler(module, name)(ApiContext(*parts, mutate), request)
+        return FEATURES[method].load()(ApiContext(*parts, mutate), request)
 
     def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
         """Return the leader's handlers for a call, wrapped to record denials in the audit log."""
@@ -208,8 +204,8 @@ class Control:
                     self._note(method, audit.subject_of(request), error.message)
                 raise
 
-        if method.rpartition("/")[2] in lazy.LAZY_CALLS:
-            return self._leader.call_handlers(method, handle, deadline_s=lazy.CALL_DEADLINE_S)
+        if method in FEATURES and FEATURES[method].type is MethodType.CALL:
+            return self._leader.call_handlers(method, handle, deadline_s=CALL_DEADLINE_S)
         return self._leader.call_handlers(method, handle)
 
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
@@ -388,10 +384,6 @@ class Control:
             case RegistryView() if registry := view.get(Registry, response.id):
                 return files.registry_view(registry)
         return response
-
-
-def _method_name(function: Callable[..., Any]) -> str:
-    return "".join(word.capitalize() for word in function.__name__.split("_"))
 
 
 # The cache is bounded because `ApiContext.mutate` accepts closures.

@@ -142,9 +142,9 @@ class VolumeCapture:
         if job.command:
             sources.check_awake(view, copy, now_ns)
         if copy.spec.stop and (
-            reason := holds.hold_blocker(view, copy.volume, now_ns, copy.node_id)
+            blocker := holds.find_hold_blocker(view, copy.volume, now_ns, copy.node_id)
         ):
-            raise NotReady(reason)
+            raise NotReady(blocker.detail)
         return copy, node_id, job
 
     def _check_stopped(self, copy: VolumeCopy, node_id: NodeId) -> None:

@@ -1,13 +1,10 @@
-"""The reads of the Control service for moves and drains."""
+"""The read of the Control service that plans a drain."""
 
 from __future__ import annotations
 
 from skep.domain.rows.moves import (
-    ListVolumeMovesRequest,
     PlanDrainRequest,
     PlanDrainResponse,
-    VolumeMove,
-    VolumeMovesResponse,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
@@ -15,12 +12,6 @@ from skep.manager.cluster.context import ApiContext
 from skep.manager.operations.moves.core.planning import why_unmovable
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.find import find
-
-
-def list_volume_moves(context: ApiContext, request: ListVolumeMovesRequest) -> VolumeMovesResponse:
-    """Return the active and recent moves."""
-    moves = sorted(context.store.tables.all(VolumeMove), key=lambda move: move.created_at_ns)
-    return VolumeMovesResponse(moves=tuple(moves))
 
 
 def plan_drain(context: ApiContext, request: PlanDrainRequest) -> PlanDrainResponse:

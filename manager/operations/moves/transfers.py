@@ -19,9 +19,9 @@ from skep.domain.messages.execution import (
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Rejected, StreamBroken
-from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.peers import create_link
 from skep.manager.cluster.nodeproxy.volumes import NullStream
+from skep.manager.operations.driver import Job
 from skep.manager.operations.moves.core.planning import list_volumes
 from skep.runtime.actor import run_concurrently
 
@@ -53,10 +53,10 @@ class Transfer:
     the work was interrupted and can be repeated.
     """
 
-    def __init__(self, execs: ExecProxy, move: VolumeMove) -> None:
-        self.copied_bytes = 0
-        self._execs = execs
-        self._move = move
+    def __init__(self, job: Job[VolumeMove]) -> None:
+        self._job = job
+        self._execs = job.execs
+        self._move = job.state
 
     async def check(self) -> int:
         """Verify that the target can take the files, and return their size in bytes."""
@@ -64,30 +64,30 @@ class Transfer:
         for volume in list_volumes(self._execs.store.tables, move):
             measure = VolumeTransfer(step=TransferStep.MEASURE)
             total_bytes += await self._run(move.source_id, volume.name, measure)
-            # A drain chooses its targets, so it may replace only the copies that are listed.
+            # An evacuation chooses its targets, so it may replace only the copies that are listed.
             is_listed = volume.old_copy_on(move.target_id) is not None
             check = VolumeTransfer(
                 step=TransferStep.CHECK,
                 size_bytes=max(total_bytes - replaced_bytes, 0),
-                overwrite=is_listed or (move.overwrite and not move.drain_id),
+                overwrite=is_listed or (move.overwrite and not self._job.operation.parent_id),
             )
             replaced_bytes += await self._run(move.target_id, volume.name, check)
         return total_bytes
 
     async def copy(self, *, is_final: bool) -> None:
         """Make one pass over all volumes. The final pass compares the contents of all files."""
-        self.copied_bytes = 0
+        self._job.done_bytes, self._job.total_bytes = 0, self._move.size_bytes
         for name in self._move.names:
             await self._copy_volume(name, is_final)
 
     async def _copy_volume(self, name: str, is_final: bool) -> None:
-        env, move, earlier_bytes = self._execs.env, self._move, self.copied_bytes
+        env, move, earlier_bytes = self._execs.env, self._move, self._job.done_bytes
         view = self._execs.store.tables
         serving, connecting = create_link(view, env.ids.new_id(), move.source_id, move.target_id)
         listening = asyncio.Event()
 
         def on_progress(size_bytes: int) -> None:
-            self.copied_bytes = earlier_bytes + size_bytes
+            self._job.done_bytes = earlier_bytes + size_bytes
 
         async def send() -> None:
             step = VolumeTransfer(step=TransferStep.SEND, link=serving, is_final=is_final)
@@ -104,7 +104,7 @@ class Transfer:
             step = VolumeTransfer(step=TransferStep.RECEIVE, link=connecting, is_final=is_final)
             await self._run(move.target_id, name, step, on_progress)
 
-        await run_concurrently(env, f"move/{move.id}/copy", [send(), receive()])
+        await run_concurrently(env, f"move/{self._job.operation.id}/copy", [send(), receive()])
 
     async def _run(
         self,

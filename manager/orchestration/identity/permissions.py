@@ -64,6 +64,8 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         ),
         (READERS, SMALL, "ListBackupDestinations"),
         (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
+        (READERS, SMALL, "ListOperations GetOperation"),
+        (DEPLOYERS, SMALL, "CancelOperation"),
         (READERS, SMALL, "ListRestores"),
         (DEPLOYERS, SMALL, "RestoreBackup CancelRestore PlanRecovery RecoverService"),
         # A plan includes the stack's configs and secrets.
@@ -74,7 +76,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "SetBackupPolicy GetBackupPolicy GetRecoveryKey "
             "GetRecovery ContinueRecovery ResumeCluster "
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
-            "MoveVolumes ListVolumeMoves CancelVolumeMove RemoveOldCopy PlanDrain "
+            "MoveVolumes RemoveOldCopy PlanDrain "
             "PlanReboot RebootNodes CancelReboot ListReboots "
             "PlanRebalance StartRebalance CancelRebalance SetAutoRebalance GetRebalance "
             "AcceptDuplicate DismissDuplicate "

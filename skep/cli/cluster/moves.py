@@ -5,66 +5,32 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from skep.cli.cluster import deletion
+from skep.cli.cluster import deletion, operation_wait
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
-from skep.client import Cluster
-from skep.client.errors import FailedPrecondition
-from skep.domain.rows.moves import MovePhase, VolumeMove
+from skep.client import Cluster, OperationFailed
 from skep.domain.rows.nodes import Availability, Node
-from skep.explain.text import megabytes, printable
-
-_ACTIVITIES = {
-    MovePhase.QUEUED: "waiting for its turn",
-    MovePhase.CHECKING: "checking the target",
-    MovePhase.PREPARING: "preparing tasks on the target",
-    MovePhase.COPYING: "copying files",
-    MovePhase.STOPPING: "stopping services",
-    MovePhase.SYNCING: "copying the remaining changes",
-    MovePhase.STARTING: "starting services",
-}
+from skep.domain.rows.operations import Operation
+from skep.explain.text import printable
 
 
-def describe_progress(move: VolumeMove) -> str:
-    """Return what a move is doing, or why it failed."""
-    text = printable(move.message) or _ACTIVITIES.get(move.phase, "")
-    if move.phase is MovePhase.FAILED and move.is_committed:
-        return f"the data was moved, but {text}"
-    if move.copied_bytes:
-        return f"{text} ({megabytes(move.copied_bytes)} of {megabytes(move.size_bytes)})"
-    return text
-
-
-async def follow_moves(cluster: Cluster, moves: Sequence[VolumeMove]) -> None:
-    """Display the progress of moves until all have finished. Raises Failure if any has failed."""
+async def follow_moves(cluster: Cluster, operations: Sequence[Operation]) -> None:
+    """Wait until moves and their evacuations have finished. Raises Failure if any has failed."""
     nodes = {node.id: node.name for node in await cluster.nodes.list()}
-    progress, failures = output.Progress(), []
-    for move in moves:
-        output.note(
-            f"moving {', '.join(move.names)} from {nodes[move.source_id]} to "
-            f"{nodes[move.target_id]}; to cancel: skep volume move {move.names[0]} --cancel"
-        )
-
-    def report(move: VolumeMove) -> None:
-        progress.update(f"{', '.join(move.names)}: {describe_progress(move)}")
-
-    for move in moves:
-        source = nodes[move.source_id]
+    failures = []
+    for operation in sorted(operations, key=lambda operation: operation.move is None):
         try:
-            await cluster.moves.wait(move.id, progress=report)
-        except FailedPrecondition as error:
-            failures.append(
-                f"{error}; the drain of {source} was canceled" if move.drain_id else str(error)
-            )
+            await operation_wait.follow(cluster, operation)
+        except OperationFailed as error:
+            failures.append(str(error))
             continue
-        finally:
-            progress.done()
-        output.note(
-            f"moved {', '.join(move.names)} to {nodes[move.target_id]}; to delete the old files: "
-            f"skep volume rm {' '.join(move.names)} --old-copy {source}"
-        )
+        if (move := operation.move) is not None:
+            output.note(
+                f"moved {printable(operation.subject)}; to delete the old files: skep volume rm "
+                f"{' '.join(move.names)} --old-copy {nodes.get(move.source_id, move.source_id)}"
+            )
     if failures:
-        raise Failure(printable("; ".join(failures)), Exit.REFUSED)
+        raise Failure("; ".join(failures), Exit.REFUSED)
 
 
 async def confirm_drain(

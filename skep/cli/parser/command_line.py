@@ -72,6 +72,7 @@ _TOP_LEVEL_COMMANDS = (
     ("runs", "", "tasks.runs", "manage one-off runs"),
     ("cp", "copy.copy", "tasks.copy", "copy files to or from running tasks"),
     ("port-forward", "forward.forward", "tasks.forward", "forward local ports to a running task"),
+    ("operation", "", "operation.operation", "follow and cancel long-running operations"),
     ("events", "events.events", "events.events", "stream real-time events from the cluster"),
     ("notify", "", "notify.notify", "manage notifications about failures"),
     ("top", "top.top", "events.top", "display a live dashboard of the cluster"),

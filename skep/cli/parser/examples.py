@@ -13,8 +13,8 @@ GROUPS = (
     ),
     (
         "cluster commands",
-        "cluster manager node events notify machine init join leave join-token ca unlock upgrade "
-        "import",
+        "cluster manager node operation events notify machine init join leave join-token ca unlock "
+        "upgrade import",
     ),
     ("access commands", "user audit context"),
     ("local commands", "local completion support-bundle version"),

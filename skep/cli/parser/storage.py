@@ -224,11 +224,6 @@ class VolumeMoveOptions(ClusterOptions):
     overwrite: bool
     ignore_budget: bool
     detach: bool
-    cancel: bool
-
-
-class VolumeMovesOptions(ClusterOptions, ListOptions, StaleOptions):
-    """Options for `skep volume moves`."""
 
 
 class VolumeBackupOptions(ClusterOptions):
@@ -291,15 +286,12 @@ def _add_moves(volume: Subparsers) -> None:
     text = "move a volume and its services to another node"
     move = command(volume, "move", "moves.move", VolumeMoveOptions, text, target)
     move.argument("name", "VOLUME")
-    move.argument("node", "NODE", "target node", nargs="?", default="")
+    move.argument("node", "NODE", "target node")
     text = "node to move from, if the volume exists on several nodes"
     move.value("--from", "NODE", text, dest="source", default="")
     move.switch("--overwrite", "replace the volume's files on the target, such as an old copy")
     budget_override(move, has_force=True)
-    move.switch("-d --detach", "exit immediately instead of waiting for the move")
-    move.switch("--cancel", "cancel the volume's move, and leave its services where they were")
-    text = "list active and recent volume moves"
-    command(volume, "moves", "moves.ls", VolumeMovesOptions, text, listing, target, stale)
+    move.switch("-d --detach", "print the operation's ID instead of waiting for the move")
 
 
 def _add_archives(volume: Subparsers) -> None:

@@ -2,44 +2,19 @@
 
 from __future__ import annotations
 
-import enum
-
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct
-from skep.domain.rows.objects import Object
 
 
-class MovePhase(enum.Enum):
-    """The steps of a move, in order. Services are down from STOPPING until STARTING."""
-
-    QUEUED = "queued"
-    CHECKING = "checking"
-    PREPARING = "preparing"
-    COPYING = "copying"
-    STOPPING = "stopping"
-    SYNCING = "syncing"
-    STARTING = "starting"
-    COMPLETED = "completed"
-    FAILED = "failed"
-
-
-class VolumeMove(Object, frozen=True, kw_only=True):
-    """A move of volumes that must stay together from one node to another."""
+class VolumeMove(Struct, frozen=True, kw_only=True):
+    """The state of an operation that moves volumes, which must stay together, to another node."""
 
     volumes: Pairs
     """The name of each volume, and the engine that stores it."""
     source_id: NodeId
     target_id: NodeId
-    phase: MovePhase = MovePhase.QUEUED
-    phase_started_at_ns: int = 0
-    message: str = ""
-    """What the move is waiting for, or why it failed."""
     overwrite: bool = False
     ignore_budget: bool = False
-    drain_id: str = ""
-    """If set, the source is drained once all its moves with this ID have completed."""
     size_bytes: int = 0
-    copied_bytes: int = 0
-    """Progress of the current pass over the files."""
     service_ids: tuple[ServiceId, ...] = ()
     """The services that the move has stopped."""
     is_committed: bool = False
@@ -50,10 +25,12 @@ class VolumeMove(Object, frozen=True, kw_only=True):
         """The names of the volumes."""
         return tuple(name for name, _ in self.volumes)
 
-    @property
-    def is_finished(self) -> bool:
-        """Whether the move has completed or failed."""
-        return self.phase in (MovePhase.COMPLETED, MovePhase.FAILED)
+
+class Evacuation(Struct, frozen=True, kw_only=True):
+    """The state of an operation that drains a node once its children have moved its volumes."""
+
+    node_id: NodeId
+    ignore_budget: bool = False
 
 
 class MoveVolumesRequest(Struct, frozen=True, kw_only=True):
@@ -69,18 +46,6 @@ class MoveVolumesRequest(Struct, frozen=True, kw_only=True):
     overwrite: bool = False
     """Whether to replace files that the target already has under a volume's name."""
     ignore_budget: bool = False
-
-
-class ListVolumeMovesRequest(Struct, frozen=True, kw_only=True):
-    """Lists active and recent moves."""
-
-    allow_stale: bool = False
-
-
-class VolumeMovesResponse(Struct, frozen=True, kw_only=True):
-    """Moves, oldest first."""
-
-    moves: tuple[VolumeMove, ...] = ()
 
 
 class RemoveOldCopyRequest(Struct, frozen=True, kw_only=True):

@@ -15,8 +15,8 @@ from skep.client import Cluster
 from skep.client.errors import ClientError
 from skep.domain.messages.execution import ExecOutput, TransferStep, VolumeJob
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
-from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
@@ -42,7 +42,7 @@ async def moves(world: World) -> None:
         move, leader = await client.moves.start(VOLUME, target), cluster.leader()
         assert leader is not None
         world.after(world.rng("moves").uniform(0, 5), world.nodes[leader.config.node_id].crash)
-        await client.moves.wait(move.id)
+        await client.operations.wait(move.id)
         assert [process.machine for process in cluster.list_running()] == [target]
 
 
@@ -58,7 +58,8 @@ async def move_storm(world: World) -> None:
                 node = rng.choice(cluster.workers).name
                 with contextlib.suppress(ClientError):
                     if rng.random() < 0.05:
-                        await client.moves.cancel(VOLUME)
+                        for operation in await client.operations.list():
+                            await client.operations.cancel(operation.id)
                     if rng.random() < 0.2:
                         await client.moves.remove_old_copy(VOLUME, node)
                     await client.moves.start(VOLUME, node, overwrite=True)
@@ -77,7 +78,7 @@ def _is_idle(cluster: SimCluster) -> bool:
         return False
     view = leader.store.tables
     return (
-        all(move.is_finished for move in view.all(VolumeMove))
+        all(move.is_finished for move in view.all(Operation))
         and not any(volume.lock for volume in view.all(Volume))
         and not any(task.is_extra for task in view.all(Task))
         and bool(cluster.list_running())

@@ -37,6 +37,7 @@ from skep.client import (
     moves,
     notifications,
     objects,
+    operations,
     rebalance,
     reboots,
     recovery,
@@ -52,8 +53,8 @@ from skep.client.adapters import thread
 from skep.client.adapters.thread import PREFETCH_LIMIT, LoopThread
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
-from skep.domain.rows.moves import MovePhase
 from skep.domain.rows.objects import Service
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from tests.support.inprocess import ADDRESSES, Hold, InProcessCluster
 from tests.support.inprocess.transport import ClientStream
@@ -75,6 +76,7 @@ PAIRS = [
     (storage.Secrets, sync.Secrets),
     (storage.Registries, sync.Registries),
     (moves.Moves, sync.Moves),
+    (operations.Operations, sync.Operations),
     (reboots.Reboots, sync.Reboots),
     (rebalance.Rebalancing, sync.Rebalancing),
     (destinations.BackupDestinations, sync.BackupDestinations),
@@ -293,13 +295,13 @@ def test_callbacks_run_in_calling_thread_and_can_use_client(cluster: InProcessCl
 def test_progress_of_a_move_is_reported_in_the_calling_thread(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    phases = (MovePhase.COPYING, MovePhase.COMPLETED)
-    polls = [(mock.Mock(id="move", phase=phase),) for phase in phases]
-    monkeypatch.setattr(moves.Moves, "list", mock.AsyncMock(side_effect=polls))
+    phases = (OperationPhase.COPYING, OperationPhase.COMPLETED)
+    polls = [Operation(id="move", kind=OperationKind.MOVE, phase=phase) for phase in phases]
+    monkeypatch.setattr(operations.Operations, "get", mock.AsyncMock(side_effect=polls))
     threads = []
     with connected(cluster) as sdk:
-        sdk.moves.wait("move", progress=lambda move: threads.append(threading.get_ident()))
-    assert threads == [threading.get_ident()]
+        sdk.operations.wait("move", progress=lambda move: threads.append(threading.get_ident()))
+    assert threads == [threading.get_ident()] * 2
 
 
 def test_callback_exception_aborts_wait(cluster: InProcessCluster) -> None:

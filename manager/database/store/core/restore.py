@@ -6,7 +6,6 @@ from skep.domain.base import ClusterId, replace
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.images import Image
-from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import (
@@ -20,6 +19,7 @@ from skep.domain.rows.objects import (
     TaskUser,
     Volume,
 )
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.rebalance import Rebalance, RebalanceRun
 from skep.domain.rows.reboots import Reboot
@@ -34,7 +34,7 @@ from skep.manager.database.store.core.tables import KINDS, View
 # These rows belong to the old cluster's machines and clients. Services get new tasks, and
 # the new cluster has its own CA.
 _NOT_RESTORED = (
-    *(StoragePool, Image, Reboot, Restore, VolumeMove),
+    *(StoragePool, Image, Reboot, Restore, Operation),
     *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, Recovery),
 )
 
@@ -91,7 +91,7 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
             memory_bytes = row.spec.task.reservations.memory_bytes or 0
             return replace(_pause_canary(row), holds=(), restored_memory_bytes=memory_bytes)
         case Volume():
-            return replace(row, locations=(), former_locations=())
+            return replace(row, locations=(), former_locations=(), lock=None)
     return row
 
 

@@ -14,7 +14,6 @@ from skep.domain.base import NodeId, ServiceId
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
 from skep.domain.rows.images import Image
-from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import (
@@ -32,6 +31,7 @@ from skep.domain.rows.objects import (
     UnlockKey,
     Volume,
 )
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.reboots import Reboot
@@ -72,7 +72,7 @@ TABLES: Mapping[str, type[Object]] = {
     "backup": Backup,
     "restore": Restore,
     "recovery": Recovery,
-    "volume_move": VolumeMove,
+    "operation": Operation,
     "notification_channel": NotificationChannel,
     "incident": Incident,
     "notification": Notification,

@@ -1,37 +1,39 @@
-"""The writes of the Control service that start and cancel moves, and delete old copies."""
+"""The writes of the Control service that start moves, and delete old copies."""
 
 from __future__ import annotations
 
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.messages.control import RemoveResponse
 from skep.domain.rows.moves import (
-    MovePhase,
+    Evacuation,
     MoveVolumesRequest,
     RemoveOldCopyRequest,
     VolumeMove,
-    VolumeMovesResponse,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import ListOperationsResponse, Operation, OperationKind
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.moves.core import planning, steps
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import NewId, create, list_states
+from skep.manager.operations.moves.core import evacuation, planning, steps
 from skep.manager.orchestration.volumes.restores import locked_reason
-from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import delete_old_copy
 
-# Number of finished moves that remain listed.
-HISTORY_LIMIT = 20
 # Maximum number of rejected targets that an error explains.
 EXPLAINED_LIMIT = 3
 
 
 def move_volumes(
-    tx: Transaction, request: MoveVolumesRequest, new_id: steps.NewId
-) -> VolumeMovesResponse:
+    tx: Transaction, request: MoveVolumesRequest, new_id: NewId
+) -> ListOperationsResponse:
     """Start moving one volume, or all volumes that services need on the nodes to drain.
+
+    Returns:
+        The new moves, and an evacuation for each node that has volumes to move.
 
     Raises:
         CallError: A volume or node does not exist, or a volume cannot move. Nothing is started.
@@ -39,17 +41,16 @@ def move_volumes(
     """
     if request.drain_nodes and (request.ref or request.target or request.source):
         raise invalid_field("drain_nodes", "cannot be combined with ref, target or source")
-    _trim_history(tx)
     if request.drain_nodes:
-        return VolumeMovesResponse(moves=tuple(_move_for_drain(tx, request, new_id)))
+        return ListOperationsResponse(operations=tuple(_evacuate(tx, request, new_id)))
     volume, target = find(tx, Volume, request.ref), find(tx, Node, request.target)
     source_id = _choose_source(tx, volume, request.source)
     if source_id == target.id:
         raise failed_precondition(f"volume {volume.name} is already on node {target.name}")
-    move = replace(_build_move(tx, volume, source_id, request, new_id), target_id=target.id)
-    if problem := locked_reason(volume) or planning.find_problem(tx, move):
+    move = replace(_build_move(tx, volume, source_id, request), target_id=target.id)
+    if problem := _find_duplicate(tx, move) or planning.find_problem(tx, move):
         raise failed_precondition(f"cannot move {volume.name}: {problem}")
-    return VolumeMovesResponse(moves=(_start(tx, move),))
+    return ListOperationsResponse(operations=(_start(tx, move, new_id),))
 
 
 def _choose_source(tx: Transaction, volume: Volume, ref: str) -> NodeId:
@@ -69,14 +70,9 @@ def _choose_source(tx: Transaction, volume: Volume, ref: str) -> NodeId:
 
 
 def _build_move(
-    tx: Transaction,
-    volume: Volume,
-    source_id: NodeId,
-    request: MoveVolumesRequest,
-    new_id: steps.NewId,
+    tx: Transaction, volume: Volume, source_id: NodeId, request: MoveVolumesRequest
 ) -> VolumeMove:
     return VolumeMove(
-        id=new_id(),
         volumes=planning.find_group(tx, volume, source_id),
         source_id=source_id,
         target_id=NodeId(""),
@@ -85,33 +81,62 @@ def _build_move(
     )
 
 
-def _start(tx: Transaction, move: VolumeMove) -> VolumeMove:
-    if reason := steps.find_hold_blocker(tx, move):
-        raise failed_precondition(f"cannot move {', '.join(move.names)}: {reason}")
-    for volume in planning.list_volumes(tx, move):
-        holds.lock_volume(tx, volume.id, move.id, "moved")
-    tx.create(move)
-    return move
+def _find_duplicate(tx: Transaction, move: VolumeMove) -> str:
+    """Return why a move would start from files that an earlier move is about to take away."""
+    for operation, other in list_states(tx, VolumeMove):
+        is_related = move.source_id in (other.source_id, other.target_id)
+        if is_related and (names := set(move.names) & set(other.names)):
+            return f"volume {min(names)} is being moved (operation {operation.id})"
+    return ""
 
 
-def _move_for_drain(
-    tx: Transaction, request: MoveVolumesRequest, new_id: steps.NewId
-) -> list[VolumeMove]:
+def _start(tx: Transaction, move: VolumeMove, new_id: NewId, parent_id: str = "") -> Operation:
+    names, blocker = ", ".join(move.names), steps.find_hold_blocker(tx, move)
+    if problem := _find_duplicate(tx, move) or (blocker and blocker.detail):
+        raise failed_precondition(f"cannot move {names}: {problem}")
+    stack, *other_stacks = {volume.stack for volume in planning.list_volumes(tx, move)}
+    operation = Operation(
+        id=new_id(),
+        kind=OperationKind.MOVE,
+        subject=f"{names} to {find(tx, Node, move.target_id).name}",
+        stack="" if other_stacks else stack,
+        parent_id=parent_id,
+        move=move,
+    )
+    step = create(tx, operation, new_id)
+    step.claim(steps.list_claims(tx, move))
+    return step.operation
+
+
+def _evacuate(tx: Transaction, request: MoveVolumesRequest, new_id: NewId) -> list[Operation]:
     nodes = {node.id: node for node in (find(tx, Node, ref) for ref in request.drain_nodes)}
-    draining = {row.source_id for row in tx.all(VolumeMove) if row.drain_id and not row.is_finished}
-    drain_id, moves = new_id(), list[VolumeMove]()
+    excluded = {*nodes, *(state.node_id for _, state in list_states(tx, Evacuation))}
+    operations = []
     for node in nodes.values():
-        seen: set[str] = set()
-        for volume in tuple(tx.all(Volume)):
-            if volume.name in seen or planning.why_unmovable(tx, volume, node.id):
-                continue
-            move = replace(_build_move(tx, volume, node.id, request, new_id), drain_id=drain_id)
-            seen.update(move.names)
-            if planning.is_in_use(tx, move):
-                moves.append(_start(tx, _choose_target(tx, move, {*nodes, *draining})))
-        if all(move.source_id != node.id for move in moves):
-            steps.drain(tx, node, ignore_budget=request.ignore_budget)
-    return moves
+        if not (moves := _list_needed_moves(tx, node, request)):
+            evacuation.drain(tx, node, ignore_budget=request.ignore_budget)
+            continue
+        state = Evacuation(node_id=node.id, ignore_budget=request.ignore_budget)
+        row = Operation(
+            id=new_id(), kind=OperationKind.EVACUATION, subject=node.name, evacuation=state
+        )
+        parent = create(tx, row, new_id)
+        parent.claim([claims.on_node(node.id)])
+        operations.append(parent.operation)
+        for move in moves:
+            operations.append(_start(tx, _choose_target(tx, move, excluded), new_id, parent.id))
+    return operations
+
+
+def _list_needed_moves(
+    tx: Transaction, node: Node, request: MoveVolumesRequest
+) -> list[VolumeMove]:
+    moves, seen = [], set[str]()
+    for volume in tx.all(Volume):
+        if volume.name not in seen and not planning.why_unmovable(tx, volume, node.id):
+            moves.append(_build_move(tx, volume, node.id, request))
+            seen.update(moves[-1].names)
+    return [move for move in moves if planning.is_in_use(tx, move)]
 
 
 def _choose_target(tx: Transaction, move: VolumeMove, excluded: set[NodeId]) -> VolumeMove:
@@ -126,32 +151,6 @@ def _choose_target(tx: Transaction, move: VolumeMove, excluded: set[NodeId]) -> 
         f"cannot move {', '.join(move.names)}: {reasons}. Nothing was moved or drained; to leave "
         "this data in place, move the other volumes with 'skep volume move', and then drain"
     )
-
-
-def _trim_history(tx: Transaction) -> None:
-    moves = sorted(tx.all(VolumeMove), key=lambda move: move.updated_at_ns)
-    drains = {move.drain_id for move in moves if move.drain_id and not move.is_finished}
-    finished = [move for move in moves if move.is_finished and move.drain_id not in drains]
-    for move in finished[:-HISTORY_LIMIT]:
-        tx.remove(VolumeMove, move.id)
-
-
-def cancel_volume_move(tx: Transaction, request: RemoveRequest) -> VolumeMovesResponse:
-    """Cancel the move of the volume `ref`, and restart its services on the source.
-
-    Raises:
-        CallError: The volume is not being moved, or its services are already starting.
-    """
-    volume = find(tx, Volume, request.ref)
-    move = tx.get(VolumeMove, volume.lock.operation_id) if volume.lock else None
-    if move is None:
-        raise failed_precondition(f"volume {volume.name} is not being moved")
-    if move.phase is MovePhase.STARTING:
-        raise failed_precondition(
-            f"tasks may already be using the new copy of {volume.name}; move it back afterward"
-        )
-    steps.fail(tx, move, "canceled")
-    return VolumeMovesResponse(moves=(tx.get(VolumeMove, move.id) or move,))
 
 
 def remove_old_copy(tx: Transaction, request: RemoveOldCopyRequest) -> RemoveResponse:

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLoca
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
@@ -210,8 +211,9 @@ def _count_load(view: View, move: VolumeMove, target: Node) -> NodeLoad:
     loads = loads_by_node({target.id: replace(target, state=NodeState.READY)})
     tasks = (task for task in view.tasks_of_node(target.id) if task.role is not TaskRole.TRIAL)
     count_loads(loads, tasks, RequirementsReader(view).without_storage, 0)
-    for other in view.all(VolumeMove) if view.get(VolumeMove, move.id) is None else ():
-        if other.target_id == target.id and not other.is_finished:
+    planned = [other for _, other in list_states(view, VolumeMove)]
+    for other in () if move in planned else planned:
+        if other.target_id == target.id:
             for requirements in _list_requirements(view, other):
                 loads[target.id].add(requirements)
     return loads[target.id]
@@ -244,7 +246,7 @@ def _has_other_member(
 def rank_targets(view: View, move: VolumeMove, excluded: Collection[NodeId]) -> list[Node]:
     """Return the candidate targets, best first: away from other replicas, then least loaded."""
     services = {requirements.task.service_id for requirements in _list_requirements(view, move)}
-    planned = [other.target_id for other in view.all(VolumeMove) if not other.is_finished]
+    planned = [other.target_id for _, other in list_states(view, VolumeMove)]
 
     def rank(node: Node) -> tuple[int, int, str]:
         tasks = [task for task in view.tasks_of_node(node.id) if task.is_wanted]

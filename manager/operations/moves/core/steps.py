@@ -7,15 +7,20 @@ certain that no task has started on the target.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
-from skep.domain.rows.moves import MovePhase, VolumeMove
-from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeState
+from skep.domain.rows.moves import VolumeMove
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import OldCopy, Service, Task, TaskRole
+from skep.domain.rows.operations import OperationClaim, OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.explain.operations import describe_wait
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import NewId, Step, list_states
 from skep.manager.operations.moves.core import planning
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
@@ -23,7 +28,17 @@ from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import delete_old_copy
 
-NewId = Callable[[], str]
+PHASES = (
+    OperationPhase.QUEUED,
+    OperationPhase.CHECKING,
+    OperationPhase.PREPARING,
+    OperationPhase.COPYING,
+    OperationPhase.STOPPING,
+    OperationPhase.SYNCING,
+    OperationPhase.STARTING,
+)
+"""Services are down from STOPPING until STARTING."""
+_JOB_PHASES = (OperationPhase.CHECKING, OperationPhase.COPYING, OperationPhase.SYNCING)
 
 # Each move takes two of the leader's streams to nodes.
 ACTIVE_LIMIT = 8
@@ -35,99 +50,120 @@ PREPARE_NS = 1800 * SECOND_NS
 SLOWEST_BYTES_PER_S = 1_000_000
 # The scheduler has retried a pending task well within this time, even after a leader change.
 SCHEDULING_NS = 15 * SECOND_NS
-MESSAGE_LIMIT = 1000
 
 
-def advance(tx: Transaction, move: VolumeMove) -> None:
+def list_claims(view: View, move: VolumeMove) -> list[OperationClaim]:
+    """Return what a move needs from start to finish."""
+    volumes = planning.list_volumes(view, move)
+    locations = (at for row in volumes for at in planning.locations_on(row, move.source_id))
+    return [
+        *map(claims.on_node, (move.source_id, move.target_id)),
+        *map(claims.on_volume, move.names),
+        *map(claims.on_service, sorted({location.service_name for location in locations})),
+    ]
+
+
+def advance(step: Step[VolumeMove]) -> None:
     """Take the next step of a move, if that step needs no work by the nodes."""
-    if move.phase is MovePhase.STARTING:
-        _await_start(tx, move)
-    elif problem := planning.find_node_problem(tx, move):
-        fail(tx, move, problem)
-    elif move.phase is MovePhase.QUEUED:
-        _dequeue(tx, move)
-    elif move.phase is MovePhase.PREPARING:
-        _await_trials(tx, move)
-    elif move.phase is MovePhase.STOPPING:
-        _await_stop(tx, move)
-    elif _is_overdue(tx, move, WAIT_NS + _copy_ns(move)):
-        fail(tx, move, f"timed out while {move.phase.value}")
+    if step.phase is OperationPhase.STARTING:
+        _await_start(step)
+    elif problem := planning.find_node_problem(step.tx, step.state):
+        fail(step, problem)
+    elif step.phase is OperationPhase.QUEUED:
+        _dequeue(step)
+    elif step.phase is OperationPhase.PREPARING:
+        _await_trials(step)
+    elif step.phase is OperationPhase.STOPPING:
+        _await_stop(step)
+    elif step.elapsed_ns > WAIT_NS + _copy_ns(step):
+        fail(step, f"timed out while {step.phase.value}")
 
 
-def _copy_ns(move: VolumeMove) -> int:
-    copy_ns = move.size_bytes * SECOND_NS // SLOWEST_BYTES_PER_S
-    return copy_ns if move.phase is MovePhase.SYNCING else PREPARE_NS + 10 * copy_ns
+def _copy_ns(step: Step[VolumeMove]) -> int:
+    copy_ns = step.state.size_bytes * SECOND_NS // SLOWEST_BYTES_PER_S
+    return copy_ns if step.phase is OperationPhase.SYNCING else PREPARE_NS + 10 * copy_ns
 
 
-def finish_work(tx: Transaction, move: VolumeMove, new_id: NewId) -> None:
+def find_job(step: Step[VolumeMove]) -> OperationPhase | None:
+    """Return the current phase if it consists of work by the nodes."""
+    return step.phase if step.phase in _JOB_PHASES else None
+
+
+def finish_job(step: Step[VolumeMove], size_bytes: int) -> None:
     """Continue after the nodes have done the work of the CHECKING, COPYING or SYNCING phase."""
+    step.update(size_bytes=size_bytes)
+    tx, move = step.tx, step.state
     if problem := planning.find_problem(tx, move):
-        fail(tx, move, problem)
-    elif move.phase is MovePhase.CHECKING:
+        fail(step, problem)
+    elif step.phase is OperationPhase.CHECKING:
         _record_copies(tx, move, move.target_id, is_partial=True)
-        _create_trials(tx, move, new_id)
-        _enter(tx, move, MovePhase.PREPARING)
-    elif move.phase is MovePhase.COPYING:
-        _enter(tx, move, MovePhase.STOPPING)
+        _create_trials(tx, move, step.new_id)
+        step.enter(OperationPhase.PREPARING)
+    elif step.phase is OperationPhase.COPYING:
+        step.enter(OperationPhase.STOPPING)
     else:
-        _switch(tx, move)
+        _switch(step)
 
 
-def fail(tx: Transaction, move: VolumeMove, reason: str) -> None:
+def fail(step: Step[VolumeMove], reason: str) -> None:
     """End a move while its volumes are on the source, and restart its services there."""
-    _remove_tasks(tx, _list_trials(tx, move))
+    tx, move = step.tx, step.state
+    _remove_tasks(tx, _list_trials(step))
     source = tx.get(Node, move.source_id)
-    # If the source never returns, an incomplete copy is better than none.
-    is_safe = source is not None and source.is_responsive
+    # If the source never returns, an incomplete copy is better than none. Without its claims, the
+    # move must leave the volumes alone.
+    is_safe = source is not None and source.is_responsive and step.operation.is_admitted
     for volume in planning.list_volumes(tx, move) if is_safe else ():
         copy = volume.old_copy_on(move.target_id)
         if copy is not None and copy.is_partial:
             delete_old_copy(tx, volume, copy)
-    holds.finish(tx, move.id)
-    _enter(tx, move, MovePhase.FAILED, reason)
+    step.finish(reason)
 
 
-def drain(tx: Transaction, node: Node, *, ignore_budget: bool) -> None:
-    """Drain a node that has no volumes left to move."""
-    if node.availability is not Availability.DRAIN:
-        node = replace(
-            node, jobs_end_at_ns=tx.now_ns + JOB_DEADLINE_NS, ignores_budget=ignore_budget
+def cancel(step: Step[VolumeMove], force: bool) -> None:
+    """End a move. Raises CallError if its services are already starting on the target."""
+    if step.phase is OperationPhase.STARTING:
+        raise failed_precondition(
+            f"tasks may already be using the new copy of {', '.join(step.state.names)}; move it "
+            "back afterward"
         )
-        tx.update(replace(node, availability=Availability.DRAIN))
+    fail(step, f"canceled by {step.operation.canceled_by}")
 
 
-def find_hold_blocker(tx: Transaction, move: VolumeMove) -> str:
-    """Return why the services of a move may not be stopped now, or "" if they may."""
-    reasons = (
-        holds.hold_blocker(tx, volume, tx.now_ns, move.source_id, ignore_budget=move.ignore_budget)
+def find_hold_blocker(tx: Transaction, move: VolumeMove) -> OperationWait | None:
+    """Return why the services of a move may not be stopped now, or None if they may."""
+    blockers = (
+        holds.find_hold_blocker(
+            tx, volume, tx.now_ns, move.source_id, ignore_budget=move.ignore_budget
+        )
         for volume in planning.list_volumes(tx, move)
     )
-    return next(filter(None, reasons), "")
+    return next(filter(None, blockers), None)
 
 
-def _enter(tx: Transaction, move: VolumeMove, phase: MovePhase, message: str = "") -> None:
-    move = replace(move, phase=phase, phase_started_at_ns=tx.now_ns, copied_bytes=0)
-    tx.update(replace(move, message=message[:MESSAGE_LIMIT]))
+def _wait(step: Step[VolumeMove], wait: OperationWait, limit_ns: int) -> None:
+    if step.elapsed_ns > limit_ns:
+        fail(step, f"timed out: {describe_wait(wait)}")
+    else:
+        step.wait(wait)
 
 
-def _is_overdue(tx: Transaction, move: VolumeMove, limit_ns: int) -> bool:
-    return tx.now_ns > move.phase_started_at_ns + limit_ns
-
-
-def _wait(tx: Transaction, move: VolumeMove, reason: str, limit_ns: int) -> None:
-    if _is_overdue(tx, move, limit_ns):
-        fail(tx, move, f"timed out: {reason}")
-    elif reason != move.message:
-        tx.update(replace(move, message=reason))
-
-
-def _dequeue(tx: Transaction, move: VolumeMove) -> None:
+def _dequeue(step: Step[VolumeMove]) -> None:
     """Start a move once its nodes are idle, so that the check for free space is accurate."""
-    moves = (other for other in tx.all(VolumeMove) if not other.is_finished)
-    active = [other for other in moves if other.phase is not MovePhase.QUEUED]
-    busy = {node_id for other in active for node_id in (other.source_id, other.target_id)}
-    if len(active) < ACTIVE_LIMIT and busy.isdisjoint((move.source_id, move.target_id)):
-        _enter(tx, move, MovePhase.CHECKING)
+    own, nodes = step.operation, {step.state.source_id, step.state.target_id}
+    started = 0
+    for other, move in list_states(step.tx, VolumeMove):
+        has_started = other.phase is not OperationPhase.QUEUED
+        is_older = (other.created_at_ns, other.id) < (own.created_at_ns, own.id)
+        is_ahead = has_started or (is_older and other.is_admitted)
+        if is_ahead and not nodes.isdisjoint((move.source_id, move.target_id)):
+            step.wait(replace(claims.wait_for(other, own), is_preemptible=True))
+            return
+        started += has_started
+    if started < ACTIVE_LIMIT:
+        step.enter(OperationPhase.CHECKING)
+    else:
+        step.wait(OperationWait(reason=WaitReason.CAPACITY, subject="moves", is_preemptible=True))
 
 
 def _record_copies(tx: Transaction, move: VolumeMove, node_id: NodeId, *, is_partial: bool) -> None:
@@ -160,26 +196,24 @@ def _create_trials(tx: Transaction, move: VolumeMove, new_id: NewId) -> None:
         tx.create(trial)
 
 
-def _list_trials(view: View, move: VolumeMove) -> list[Task]:
-    tasks = view.all(Task) if move.phase is MovePhase.PREPARING else ()
-    return [
-        task
-        for task in tasks
-        if task.role is TaskRole.TRIAL and task.target_node_id == move.target_id
-    ]
+def _list_trials(step: Step[VolumeMove]) -> list[Task]:
+    tasks = step.tx.all(Task) if step.phase is OperationPhase.PREPARING else ()
+    trials = (task for task in tasks if task.role is TaskRole.TRIAL)
+    return [task for task in trials if task.target_node_id == step.state.target_id]
 
 
-def _await_trials(tx: Transaction, move: VolumeMove) -> None:
-    trials = _list_trials(tx, move)
+def _await_trials(step: Step[VolumeMove]) -> None:
+    trials = _list_trials(step)
     for task in trials:
-        if task.is_wanted and (task.is_terminal or _is_unschedulable(tx, move, task)):
-            fail(tx, move, _describe_failure(tx, move, task))
+        if task.is_wanted and (task.is_terminal or _is_unschedulable(step, task)):
+            fail(step, _describe_failure(step.tx, step.state, task))
             return
-    _remove_tasks(tx, (task for task in trials if task.status.state is TaskState.READY))
+    _remove_tasks(step.tx, (task for task in trials if task.status.state is TaskState.READY))
     if remaining := [task.name for task in trials if not task.is_terminal]:
-        _wait(tx, move, f"waiting for the target to prepare {min(remaining)}", PREPARE_NS)
+        wait = OperationWait(reason=WaitReason.TASK_PREPARATION, subject=min(remaining))
+        _wait(step, wait, PREPARE_NS)
     else:
-        _enter(tx, move, MovePhase.COPYING)
+        step.enter(OperationPhase.COPYING)
 
 
 def _remove_tasks(tx: Transaction, tasks: Iterable[Task]) -> None:
@@ -190,8 +224,8 @@ def _remove_tasks(tx: Transaction, tasks: Iterable[Task]) -> None:
             tx.update(decision.updated[task.id])
 
 
-def _is_unschedulable(tx: Transaction, move: VolumeMove, task: Task) -> bool:
-    return not task.node_id and bool(task.status.error) and _is_overdue(tx, move, SCHEDULING_NS)
+def _is_unschedulable(step: Step[VolumeMove], task: Task) -> bool:
+    return not task.node_id and bool(task.status.error) and step.elapsed_ns > SCHEDULING_NS
 
 
 def _describe_failure(view: View, move: VolumeMove, task: Task) -> str:
@@ -202,44 +236,57 @@ def _describe_failure(view: View, move: VolumeMove, task: Task) -> str:
 # ------------------------------------------------------------------------------ the handover
 
 
-def _await_stop(tx: Transaction, move: VolumeMove) -> None:
-    volumes = planning.list_volumes(tx, move)
-    if not all(volume.lock and volume.lock.is_held for volume in volumes):
-        if reason := find_hold_blocker(tx, move):
-            _wait(tx, move, reason, WAIT_NS)
-            return
-        for volume in volumes:
+def _await_stop(step: Step[VolumeMove]) -> None:
+    tx, move = step.tx, step.state
+    if not all(row.lock and row.lock.is_held for row in planning.list_volumes(tx, move)):
+        _hold_services(step)
+    elif tasks := holds.running_tasks(tx, step.id, include_lost=True):
+        services = _list_services(tx, move)
+        wait = OperationWait(reason=WaitReason.TASK_EXIT, subject=tasks[0].name)
+        if service := next((row for row in services if row.budget_wait), None):
+            wait = OperationWait(
+                reason=WaitReason.BUDGET, detail=service.budget_wait, is_preemptible=True
+            )
+        _wait(step, wait, WAIT_NS + sum(row.spec.task.run.stop_ns for row in services))
+    else:
+        step.enter(OperationPhase.SYNCING)
+
+
+def _hold_services(step: Step[VolumeMove]) -> None:
+    tx, move = step.tx, step.state
+    if blocker := find_hold_blocker(tx, move):
+        _wait(step, replace(blocker, is_preemptible=True), WAIT_NS)
+    elif problem := planning.find_problem(tx, move):
+        # Another operation may have borrowed the volumes, and put data on the target.
+        fail(step, problem)
+    else:
+        for volume in planning.list_volumes(tx, move):
             for node_id in (move.source_id, move.target_id):
                 holds.hold_volume(
-                    tx, volume.id, move.id, node_id=node_id, ignore_budget=move.ignore_budget
+                    tx, volume.id, step.id, node_id=node_id, ignore_budget=move.ignore_budget
                 )
-        stopped = tuple(service.id for service in holds.held_services(tx, move.id))
-        _enter(tx, replace(move, service_ids=stopped), MovePhase.STOPPING)
-    elif tasks := holds.running_tasks(tx, move.id, include_lost=True):
-        services = _list_services(tx, move)
-        waits = (service.budget_wait for service in services)
-        reason = next(filter(None, waits), f"waiting for {tasks[0].name} to exit")
-        _wait(tx, move, reason, WAIT_NS + sum(row.spec.task.run.stop_ns for row in services))
-    else:
-        _enter(tx, move, MovePhase.SYNCING)
+        step.update(service_ids=tuple(row.id for row in holds.held_services(tx, step.id)))
+        step.enter(OperationPhase.STOPPING)
 
 
-def _switch(tx: Transaction, move: VolumeMove) -> None:
+def _switch(step: Step[VolumeMove]) -> None:
+    tx, move = step.tx, step.state
     for volume in planning.list_volumes(tx, move):
         moved = planning.relocate(volume, move.source_id, move.target_id)
         tx.update(replace(moved, is_moved=True))
     _record_copies(tx, move, move.source_id, is_partial=False)
     # Other tasks stay off the volumes, so only these services can write to the new copies.
-    holds.release(tx, move.id, service_ids=move.service_ids)
-    _enter(tx, move, MovePhase.STARTING)
+    holds.release(tx, step.id, service_ids=move.service_ids)
+    step.enter(OperationPhase.STARTING)
 
 
 def _list_services(view: View, move: VolumeMove) -> list[Service]:
     return [service for id_ in move.service_ids if (service := view.get(Service, id_))]
 
 
-def _list_new_tasks(view: View, move: VolumeMove) -> list[Task]:
+def _list_new_tasks(step: Step[VolumeMove]) -> list[Task]:
     """Return the tasks that have been assigned to the new copies or are waiting for them."""
+    view, move = step.tx, step.state
     volumes = planning.list_volumes(view, move)
     locations = (at for row in volumes for at in planning.locations_on(row, move.target_id))
     slots = {(location.service_name, location.slot) for location in locations}
@@ -249,7 +296,7 @@ def _list_new_tasks(view: View, move: VolumeMove) -> list[Task]:
         for task in view.tasks_of_service(service_id)
         if (task.service_name, task.slot) in slots
         and task.node_id in (None, move.target_id)
-        and (task.is_wanted or task.updated_at_ns > move.phase_started_at_ns)
+        and (task.is_wanted or task.updated_at_ns > step.operation.phase_started_at_ns)
     ]
 
 
@@ -259,26 +306,28 @@ def may_have_started(task: Task) -> bool:
     return not (task.node_id is None or is_waiting or task.status.state is TaskState.REJECTED)
 
 
-def _await_start(tx: Transaction, move: VolumeMove) -> None:
-    tasks, services = _list_new_tasks(tx, move), _list_services(tx, move)
+def _await_start(step: Step[VolumeMove]) -> None:
+    tx, move = step.tx, step.state
+    tasks, services = _list_new_tasks(step), _list_services(tx, move)
     started = list(filter(may_have_started, tasks))
     # Finished tasks are deleted, so the row has to remember that there were any.
     is_gone = len(services) < len(move.service_ids) or tx.get(Node, move.target_id) is None
     has_run = any(task.status.is_up or task.is_terminal or not task.is_wanted for task in started)
-    if (has_run or is_gone) and not move.is_committed:
-        move = replace(move, is_committed=True)
-        tx.update(move)
-    problem = _find_start_problem(tx, move, tasks)
-    if problem and not (started or move.is_committed) and tx.get(Node, move.source_id):
-        _revert(tx, move, tasks, problem)
-    elif problem or all(task.status.is_available for task in tasks if task.is_wanted):
-        holds.finish(tx, move.id)
-        phase = MovePhase.FAILED if problem else MovePhase.COMPLETED
-        _enter(tx, replace(move, is_committed=True), phase, problem)
-        _drain_if_done(tx, move)
+    if has_run or is_gone:
+        step.update(is_committed=True)
+    problem = _find_start_problem(step, tasks)
+    starting = [task.name for task in tasks if task.is_wanted and not task.status.is_available]
+    if problem and not (started or step.state.is_committed) and tx.get(Node, move.source_id):
+        _revert(step, tasks, problem)
+    elif problem or not starting:
+        step.update(is_committed=True)
+        step.finish(problem and f"the data was moved, but {problem}")
+    else:
+        step.wait(OperationWait(reason=WaitReason.TASK_HEALTH, subject=min(starting)))
 
 
-def _find_start_problem(tx: Transaction, move: VolumeMove, tasks: list[Task]) -> str:
+def _find_start_problem(step: Step[VolumeMove], tasks: list[Task]) -> str:
+    tx, move = step.tx, step.state
     target = tx.get(Node, move.target_id)
     if target is None or target.state is NodeState.DOWN:
         return "the target node was removed" if target is None else f"node {target.name} is down"
@@ -286,24 +335,18 @@ def _find_start_problem(tx: Transaction, move: VolumeMove, tasks: list[Task]) ->
     limit_ns = sum(spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns for spec in specs)
     for task in tasks:
         has_failed = task.status.state in (TaskState.REJECTED, TaskState.FAILED)
-        if has_failed or _is_unschedulable(tx, move, task):
+        if has_failed or _is_unschedulable(step, task):
             return _describe_failure(tx, move, task)
-        if task.is_wanted and not task.status.is_available and _is_overdue(tx, move, limit_ns):
+        if task.is_wanted and not task.status.is_available and step.elapsed_ns > limit_ns:
             return f"{task.name} did not become ready on node {target.name} in time"
     return ""
 
 
-def _revert(tx: Transaction, move: VolumeMove, tasks: list[Task], reason: str) -> None:
+def _revert(step: Step[VolumeMove], tasks: list[Task], reason: str) -> None:
+    tx, move = step.tx, step.state
     for volume in planning.list_volumes(tx, move):
         tx.update(planning.relocate(volume, move.target_id, move.source_id))
     _record_copies(tx, move, move.target_id, is_partial=True)
     # Removed tasks do not count against the restart policy.
     _remove_tasks(tx, (task for task in tasks if task.node_id is not None))
-    fail(tx, move, reason)
-
-
-def _drain_if_done(tx: Transaction, move: VolumeMove) -> None:
-    key, source = (move.drain_id, move.source_id), tx.get(Node, move.source_id)
-    batch = (other for other in tx.all(VolumeMove) if (other.drain_id, other.source_id) == key)
-    if move.drain_id and source and all(other.phase is MovePhase.COMPLETED for other in batch):
-        drain(tx, source, ignore_budget=move.ignore_budget)
+    fail(step, reason)

@@ -23,6 +23,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceMode
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.storage.core.pool import is_healed
 from skep.manager.workloads.resources.core.autolock import unlock_key
@@ -97,8 +98,8 @@ def _describe_services(view: View, node: Node) -> Iterator[str]:
 
 def find_blocker(view: View, node: Node) -> str:
     """Return the operation that must finish before a node may go down, or "" if there is none."""
-    for move in view.all(VolumeMove):
-        if not move.is_finished and node.id in (move.source_id, move.target_id):
+    for _, move in list_states(view, VolumeMove):
+        if node.id in (move.source_id, move.target_id):
             return f"the move of {join_names(move.names)}"
     # Any node may read a shared volume or store a repository.
     if any(not restore.is_finished for restore in view.all(Restore)):
@@ -111,16 +112,6 @@ def find_blocker(view: View, node: Node) -> str:
     if pool and is_brick and not is_healed(pool, {row.id: row for row in view.all(Node)}):
         return "all copies of the shared storage to be in sync (skep storage status)"
     return ""
-
-
-def list_remaining_tasks(view: View, node: Node) -> list[Task]:
-    """Return the tasks that a node's drain is still waiting for."""
-
-    def may_stay(task: Task) -> bool:
-        service = view.get(Service, task.service_id)
-        return task.is_wanted and service is not None and survives_drain(service.spec)
-
-    return [t for t in view.tasks_of_node(node.id) if not (t.is_terminal or may_stay(t))]
 
 
 def count_available(view: View, node: Node) -> tuple[AvailableTasks, ...]:

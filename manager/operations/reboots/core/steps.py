@@ -31,6 +31,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.reboots.core import checks
 from skep.manager.workloads.nodes.core.nodes import with_availability
 from skep.manager.workloads.resources.core.autolock import unlock_key
+from skep.manager.workloads.resources.core.drains import list_remaining_tasks
 
 ERROR_LIMIT = 300
 # A replacement may briefly have no node while other tasks release their resources.
@@ -92,7 +93,7 @@ def _order_reboot(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFact
     if node.reboot is None or node.availability is not Availability.DRAIN:
         fail(tx, reboot, f"the availability of {node.name} was changed during its drain")
         return
-    remaining = checks.list_remaining_tasks(tx, node) if node.is_responsive else []
+    remaining = list_remaining_tasks(tx, node) if node.is_responsive else []
     if not node.reboot.may_stop_tasks and (stuck := _find_unschedulable(tx, remaining)):
         fail(tx, reboot, f"{stuck.name} cannot run elsewhere: {stuck.status.error}")
     elif remaining:

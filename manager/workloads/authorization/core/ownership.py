@@ -20,6 +20,7 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
@@ -51,7 +52,7 @@ class Owners:
         match row:
             case Stack():
                 return row.name
-            case Config() | Secret() | Restore() | Volume():
+            case Config() | Secret() | Operation() | Restore() | Volume():
                 return row.stack
             case BackupSeries() | Backup():
                 series = (

@@ -39,6 +39,7 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
+from skep.domain.rows.operations import CancelOperationRequest, Operation
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import is_allowed
@@ -63,7 +64,7 @@ def check_targets(view: View, caller: Caller | None, method: str, request: Any) 
     Args:
         view: The state in which the owners are looked up.
         caller: Who makes the call. Admins, managers and the process itself (None) always pass.
-        method: The call's full name, a key of `TARGETS`.
+        method: The call's full name. It is denied unless it is a key of `TARGETS`.
         request: The decoded request, which need not be valid.
 
     Raises:
@@ -74,7 +75,7 @@ def check_targets(view: View, caller: Caller | None, method: str, request: Any) 
     if user is None:
         return
     try:
-        permissions.check_rows(view, user, TARGETS[method](view, request))
+        permissions.check_rows(view, user, TARGETS.get(method, _cluster)(view, request))
     except CallError as error:
         if len(error.message) <= MESSAGE_LIMIT:
             raise
@@ -200,6 +201,11 @@ def _backed_up(view: View, request: RunBackupRequest) -> Iterable[Object]:
     return _stacks(request.ref) if row is None else (row,)
 
 
+def _canceled(view: View, request: CancelOperationRequest) -> Iterable[Object]:
+    """Return the operation with this exact ID. A prefix matches only the caller's operations."""
+    return filter(None, (view.get(Operation, request.ref),))
+
+
 def _cluster(view: View, request: object) -> Iterable[Object]:
     raise CallError(Code.PERMISSION_DENIED, "only admins may change the cluster, nodes or users")
 
@@ -250,6 +256,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RemoveRegistry": _removed_credentials,
         "RestoreBackup": _restored,
         "CancelRestore": _by_ref(Restore),
+        "CancelOperation": _canceled,
         "RecoverService": _by_ref(Service),
         "CreateVolume": _new_volume,
         "RemoveVolume": _by_ref(Volume),
@@ -257,34 +264,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RunBackup": _backed_up,
         "RemoveBackup": _by_ref(Backup),
         "RemoveImage": _removed_image,
-        "AddChannel": _cluster,
-        "RemoveChannel": _cluster,
-        "UpdateNode": _cluster,
-        "MoveVolumes": _cluster,
-        "CancelVolumeMove": _cluster,
-        "RebootNodes": _cluster,
-        "CancelReboot": _cluster,
-        "StartRebalance": _cluster,
-        "CancelRebalance": _cluster,
-        "SetAutoRebalance": _cluster,
-        "RemoveOldCopy": _cluster,
-        "RemoveNode": _cluster,
-        "AcceptDuplicate": _cluster,
-        "DismissDuplicate": _cluster,
-        "SetBackupDestination": _cluster,
-        "RemoveBackupDestination": _cluster,
-        "SetAutolock": _cluster,
-        "SetBackupPolicy": _cluster,
-        "UpdateCluster": _cluster,
-        "ContinueRecovery": _cluster,
-        "ResumeCluster": _cluster,
-        "EnableStorage": _cluster,
     },
     "skep.v1.Users": {
-        "CreateUser": _cluster,
-        "RotateUser": _cluster,
-        "SetQuota": _cluster,
-        "RemoveUser": _cluster,
         "RenewUser": _own_user,
     },
 }
@@ -294,4 +275,4 @@ TARGETS: Mapping[str, FindTargets] = {
     for service, calls in _BY_SERVICE.items()
     for name, find_targets in calls.items()
 }
-"""The function that finds the targets of each mutation and of PlanStack, by full method name."""
+"""The function that finds the targets of each write or plan that a limited user may request."""

@@ -1,12 +1,15 @@
-"""Predicts which slots a drain leaves without a node."""
+"""Predicts which slots a drain leaves without a node, and finds what a drain is waiting for."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
 from skep.domain.base import replace
+from skep.domain.ingress import survives_drain
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.operations import OperationWait, WaitReason
+from skep.explain.drains import jobs_text
 from skep.explain.storage import drain_notes, sleeper_drain_note
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
@@ -59,3 +62,27 @@ def list_sleeper_warnings(
     fixed = [volume for volume in view.all(Volume) if volume.name not in moved]
     specs = (service.spec for service in view.all(Service) if service.is_sleeping)
     return sorted(filter(None, (sleeper_drain_note(s, nodes, others, fixed) for s in specs)))
+
+
+def list_remaining_tasks(view: View, node: Node) -> list[Task]:
+    """Return the tasks that a node's drain is still waiting for."""
+
+    def may_stay(task: Task) -> bool:
+        service = view.get(Service, task.service_id)
+        return task.is_wanted and service is not None and survives_drain(service.spec)
+
+    return [t for t in view.tasks_of_node(node.id) if not (t.is_terminal or may_stay(t))]
+
+
+def find_drain_wait(view: View, node: Node) -> OperationWait | None:
+    """Return what a node's drain is waiting for, or None if the node has been drained."""
+    remaining = list_remaining_tasks(view, node)
+    services = (view.get(Service, task.service_id) for task in remaining if task.is_wanted)
+    if service := next((row for row in services if row and row.budget_wait), None):
+        return OperationWait(
+            reason=WaitReason.BUDGET, subject=service.name, detail=service.budget_wait
+        )
+    names = join_names(sorted({task.name for task in remaining}))
+    if jobs := jobs_text(node, remaining):
+        return OperationWait(reason=WaitReason.RUN, subject=names, detail=jobs)
+    return OperationWait(reason=WaitReason.TASK_EXIT, subject=names) if remaining else None

@@ -16,6 +16,7 @@ from skep.domain.base import NodeId, ServiceId, VolumeId, replace
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole, Volume
+from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.rpc.errors import failed_precondition
@@ -48,22 +49,23 @@ def lock_volume(tx: Transaction, volume_id: VolumeId, operation_id: str, activit
     tx.update(replace(volume, lock=VolumeLock(operation_id=operation_id, activity=activity)))
 
 
-def hold_blocker(  # noqa: PLR0913 - the options of hold_volume
+def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
     view: View,
     volume: Volume,
     now_ns: int,
     node_id: NodeId | None = None,
     with_dependents: bool = False,
     ignore_budget: bool = False,
-) -> str:
-    """Return why `hold_volume` would be rejected now, or "" if it would succeed."""
+) -> OperationWait | None:
+    """Return what `hold_volume` has to wait for, or None if it would succeed now."""
     users = find_users(view, volume, node_id)
     users = [task for task in users if not is_in_preview(view, task.service_id, volume)]
     # The autoscaler removes a queue watcher once its volume is held.
     users = [task for task in users if not is_queue_watcher(view.get(Service, task.service_id))]
     for task in users:
         if task.node_id is not None and not _is_restartable(view, task) and _may_run(view, task):
-            return f"{task.name} is using volume {volume.name}; wait for that run to finish"
+            detail = f"{task.name} is using volume {volume.name}; wait for that run to finish"
+            return OperationWait(reason=WaitReason.RUN, subject=task.name, detail=detail)
     stopped: list[Task] = []
     sleepers = find_sleepers(view, volume, node_id)
     for service_id, slots in _select_slots(view, users, sleepers, with_dependents).items():
@@ -77,12 +79,14 @@ def hold_blocker(  # noqa: PLR0913 - the options of hold_volume
         # An update that may wait indefinitely must not block backups.
         is_waiting = service.budget_wait or service.holds or service.is_awaiting_promotion
         if tasks and is_updating and not is_waiting:
-            return (
+            detail = (
                 f"service {service.name} is being updated; wait for the update to finish: skep "
                 f"service wait {service.name}"
             )
+            return OperationWait(reason=WaitReason.UPDATE, subject=service.name, detail=detail)
         stopped += tasks
-    return "" if ignore_budget else describe_violation(view, stopped, now_ns)
+    violation = "" if ignore_budget else describe_violation(view, stopped, now_ns)
+    return OperationWait(reason=WaitReason.BUDGET, detail=violation) if violation else None
 
 
 def hold_volume(  # noqa: PLR0913 - the options are keyword-only
@@ -114,9 +118,9 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     nodes = () if is_whole or node_id is None else tuple(sorted({*lock.held_nodes, node_id}))
     held = replace(lock, is_held=True, held_nodes=nodes, released_services=())
     if held != lock:
-        reason = hold_blocker(tx, volume, tx.now_ns, node_id, with_dependents, ignore_budget)
-        if reason and not force:
-            raise failed_precondition(reason)
+        blocker = find_hold_blocker(tx, volume, tx.now_ns, node_id, with_dependents, ignore_budget)
+        if blocker and not force:
+            raise failed_precondition(blocker.detail)
         tx.update(replace(volume, lock=held))
     users, sleepers = find_users(tx, volume, node_id), find_sleepers(tx, volume, node_id)
     selected = _select_slots(tx, users, sleepers, with_dependents)

@@ -10,7 +10,7 @@ import pytest
 
 from skep.api import codec
 from skep.api.methods import METHODS
-from skep.domain.base import Struct, replace
+from skep.domain.base import NodeId, Struct, replace
 from skep.domain.identity import Role
 from skep.domain.messages.catalog import RunBackupRequest
 from skep.domain.messages.control import (
@@ -61,7 +61,14 @@ from skep.domain.messages.restores import (
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.images import Image
+from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.objects import LostVolume, Service, Volume
+from skep.domain.rows.operations import (
+    CancelOperationRequest,
+    Operation,
+    OperationKind,
+    OperationPhase,
+)
 from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.jobs import Schedule
@@ -104,6 +111,13 @@ BACKUP = Backup(
 )
 RESTORE = Restore(
     id="bank-restore", target=RestoreTarget.NEW, parts=(), stack="bank", phase=RestorePhase.FAILED
+)
+OPERATION = Operation(
+    id="bank-move",
+    kind=OperationKind.MOVE,
+    stack="bank",
+    phase=OperationPhase.FAILED,
+    move=VolumeMove(volumes=(), source_id=NodeId("n1"), target_id=NodeId("n2")),
 )
 BANK = StackSpec(name="bank", services=(WEB, JOB), networks=(NetworkSpec(name="bank_net"),))
 
@@ -189,6 +203,8 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "RunJob": RunJobRequest(request_id="", ref="bank_job"),
                 "RestoreBackup": RestoreBackupRequest(request_id="", volume="bank_data"),
                 "CancelRestore": CancelRestoreRequest(request_id="", ref=RESTORE.id),
+                "CancelOperation": CancelOperationRequest(request_id="", ref=OPERATION.id),
+                "GetOperation": GetRequest(ref=OPERATION.id),
                 "RecoverService": RecoverServiceRequest(request_id="", ref="bank_web"),
                 "PlanRecovery": GetRequest(ref="bank_web"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", is_paused=True),
@@ -271,7 +287,7 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             await stage.node.store.update(lambda tx: tx.create(IMAGE))
             await stage.node.store.update(lambda tx: tx.create(BACKUP))
             await stage.node.store.update(lambda tx: tx.create(SERIES))
-            await stage.node.store.update(lambda tx: tx.create(RESTORE))
+            await stage.node.store.update(lambda tx: [*map(tx.create, (RESTORE, OPERATION))])
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
             task = next(iter(tables.tasks_of_service(service.id)))
             requests = attempts(task.id, service.version)

@@ -55,7 +55,7 @@ from skep.domain.spec.service import DOCKER, NetworkSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.errors import CallError, Code, Rejected
-from skep.manager.api.control import lazy
+from skep.manager.api.control.features import FEATURES
 from skep.manager.api.control.service import MUTATIONS, PLAN
 from skep.manager.api.dockerapi.context import Context, create_context
 from skep.manager.api.dockerapi.core.tasks import placeholder_id
@@ -84,6 +84,7 @@ from tests.unit.manager.server.test_deployers import (
     BACKUP,
     CREATED,
     IMAGE,
+    OPERATION,
     RESTORE,
     SERIES,
     attempts,
@@ -278,7 +279,9 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         # Responses that are cached for an admin must not reach the user.
         act_as(Role.ADMIN, "root")
         await manager.create(IMAGE, replace(SERIES, error_detail=value), BACKUP)
-        await manager.create(replace(RESTORE, error=value, output=value))
+        await manager.create(
+            replace(RESTORE, error=value, output=value), replace(OPERATION, error=value)
+        )
         network = NetworkSpec(name="bank_net", labels=((STACK_LABEL, "bank"),))
         await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
         await manager.call("Watch", WatchRequest(from_version=0))
@@ -316,6 +319,7 @@ def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None
 def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
     calls += " GetHistory Watch ReadLogs GetTable StreamCalls ListBackups ListRestores"
+    calls += " GetOperation"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
         *(f"Control/{name}" for name in calls.split()),
         *(f"Execution/{name}" for name in ("Exec", "ObserveTask", "AccessVolume")),
@@ -343,13 +347,11 @@ def test_every_mutation_and_the_plan_name_their_targets() -> None:
         for service, changes in MUTATIONS.items()
         for change in changes
     }
-    lazy_methods = (f"{lazy.SERVICE}/{name}" for name in (*lazy.LAZY_MUTATIONS, *lazy.LAZY_CALLS))
     methods |= {
-        method
-        for method in lazy_methods
-        if "request_id" in METHODS[method].request.__struct_fields__
+        method for method in FEATURES if "request_id" in METHODS[method].request.__struct_fields__
     }
-    assert TARGETS.keys() == methods | {PLAN}
+    limited = {method for method in methods if any(role.is_limited for role in PERMISSIONS[method])}
+    assert TARGETS.keys() == limited | {PLAN}
 
 
 def test_denials_are_audited_and_missing_objects_are_not_found() -> None:

@@ -1,0 +1,164 @@
+"""Methods of the Control service that are imported on their first call.
+
+A manager therefore spends no memory on features that its cluster does not use. A handler is named
+after its method: `run_backup` implements RunBackup.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+CALL_DEADLINE_S = 120.0
+"""How long a manager waits for the leader to respond to a method of the type CALL."""
+
+Handler = Callable[..., Any]
+
+
+class MethodType(enum.Enum):
+    """How a handler is called."""
+
+    MUTATION = "mutation"
+    """A write, with the same signature as those in `skep.manager.api.control.service`."""
+    READ = "read"
+    """`(context, request) -> response`, optionally async. It honors `allow_stale`."""
+    CALL = "call"
+    """`async (context, request) -> response`, which performs I/O on the leader."""
+
+
+class FeatureMethod(NamedTuple):
+    """A method of an optional feature."""
+
+    type: MethodType
+    name: str
+    load_feature: Callable[[], Sequence[Handler]]
+
+    def load(self) -> Handler:
+        """Import the feature, and return the method's handler."""
+        (handler,) = (item for item in self.load_feature() if get_method_name(item) == self.name)
+        return handler
+
+
+def get_method_name(handler: Handler) -> str:
+    """Return the name of the method that a function implements."""
+    return "".join(word.capitalize() for word in handler.__name__.split("_"))
+
+
+def _load_operations() -> Sequence[Handler]:
+    from skep.manager.operations import api
+
+    return api.list_operations, api.get_operation, api.cancel_operation
+
+
+def _load_moves() -> Sequence[Handler]:
+    from skep.manager.operations.moves import reads
+    from skep.manager.operations.moves.core import api
+
+    return api.move_volumes, api.remove_old_copy, reads.plan_drain
+
+
+def _load_reboots() -> Sequence[Handler]:
+    from skep.manager.operations.reboots import reads
+    from skep.manager.operations.reboots.core import api
+
+    return api.reboot_nodes, api.cancel_reboot, reads.list_reboots, reads.plan_reboot
+
+
+def _load_rebalancing() -> Sequence[Handler]:
+    from skep.manager.operations.rebalance import reads
+    from skep.manager.operations.rebalance.core import api
+
+    writes = api.start_rebalance, api.cancel_rebalance, api.set_auto_rebalance
+    return *writes, reads.get_rebalance, reads.plan_rebalance
+
+
+def _load_backups() -> Sequence[Handler]:
+    from skep.manager.operations.backups import api
+
+    return api.run_backup, api.remove_backup, api.list_backups
+
+
+def _load_backup_policy() -> Sequence[Handler]:
+    from skep.manager.operations.backups import policy_api as api
+
+    return api.get_backup_policy, api.get_recovery_key, api.set_backup_policy
+
+
+def _load_destinations() -> Sequence[Handler]:
+    from skep.manager.operations.backups.adapters import destinations as api
+    from skep.manager.operations.backups.core.destinations import remove_backup_destination
+
+    reads = api.list_backup_destinations, api.get_backup_usage
+    return *reads, api.set_backup_destination, remove_backup_destination
+
+
+def _load_restores() -> Sequence[Handler]:
+    from skep.manager.operations.restores import reads
+    from skep.manager.operations.restores.core import recovery, requests
+
+    writes = requests.restore_backup, requests.cancel_restore, recovery.recover_service
+    return *writes, reads.list_restores, reads.plan_recovery
+
+
+def _load_recovery() -> Sequence[Handler]:
+    from skep.manager.operations.recovery import reads
+    from skep.manager.operations.recovery.core import api
+
+    return api.continue_recovery, api.resume_cluster, reads.get_recovery
+
+
+def _load_notifications() -> Sequence[Handler]:
+    from skep.manager.controllers.notifications import main
+    from skep.manager.controllers.notifications.core import channels
+
+    return main.add_channel, main.test_channel, main.get_notifications, channels.remove_channel
+
+
+def _declare(
+    load: Callable[[], Sequence[Handler]], *, writes: str = "", reads: str = "", calls: str = ""
+) -> dict[str, FeatureMethod]:
+    names_by_type = {MethodType.MUTATION: writes, MethodType.READ: reads, MethodType.CALL: calls}
+    return {
+        f"skep.v1.Control/{name}": FeatureMethod(method_type, name, load)
+        for method_type, names in names_by_type.items()
+        for name in names.split()
+    }
+
+
+FEATURES: Mapping[str, FeatureMethod] = {
+    **_declare(_load_operations, writes="CancelOperation", reads="ListOperations GetOperation"),
+    **_declare(_load_moves, writes="MoveVolumes RemoveOldCopy", reads="PlanDrain"),
+    **_declare(
+        _load_reboots, writes="RebootNodes CancelReboot", reads="ListReboots", calls="PlanReboot"
+    ),
+    **_declare(
+        _load_rebalancing,
+        writes="StartRebalance CancelRebalance SetAutoRebalance",
+        reads="GetRebalance",
+        calls="PlanRebalance",
+    ),
+    **_declare(_load_backups, writes="RunBackup RemoveBackup", reads="ListBackups"),
+    **_declare(
+        _load_backup_policy, reads="GetBackupPolicy GetRecoveryKey", calls="SetBackupPolicy"
+    ),
+    **_declare(
+        _load_destinations,
+        writes="RemoveBackupDestination",
+        reads="ListBackupDestinations",
+        calls="SetBackupDestination GetBackupUsage",
+    ),
+    **_declare(
+        _load_restores,
+        writes="RestoreBackup CancelRestore RecoverService",
+        reads="ListRestores PlanRecovery",
+    ),
+    **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster", reads="GetRecovery"),
+    **_declare(
+        _load_notifications,
+        writes="RemoveChannel",
+        reads="GetNotifications",
+        calls="AddChannel TestChannel",
+    ),
+}
+"""The methods of optional features, by full name."""

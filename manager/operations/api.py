@@ -1,0 +1,82 @@
+"""The methods of the Control service that apply to all kinds of operations."""
+
+from __future__ import annotations
+
+from skep.domain.messages.control import GetRequest
+from skep.domain.rows.operations import (
+    CancelOperationRequest,
+    ListOperationsRequest,
+    ListOperationsResponse,
+    Operation,
+)
+from skep.domain.rows.users import User
+from skep.manager.cluster.context import ApiContext
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import Tables, View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations import transitions
+from skep.manager.operations.core import derived
+from skep.manager.operations.core.step import NewId, Step
+from skep.manager.operations.registry import load_driver
+from skep.manager.workloads.authorization.core.ownership import denied, describe_user
+from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
+from skep.manager.workloads.resources.core.find import find
+
+
+def list_operations(context: ApiContext, request: ListOperationsRequest) -> ListOperationsResponse:
+    """Return the operations of the caller's stacks, with the drains and releases in progress."""
+    view, user = context.store.tables, context.user
+    operations = (
+        operation
+        for operation in (*view.all(Operation), *derived.list_derived(view))
+        if _is_visible(operation, user) and (request.include_finished or not operation.is_finished)
+    )
+    ordered = sorted(operations, key=lambda operation: operation.created_at_ns)
+    return ListOperationsResponse(operations=tuple(ordered))
+
+
+def get_operation(context: ApiContext, request: GetRequest) -> Operation:
+    """Return one operation. Raises CallError if the caller cannot see it, or it does not exist."""
+    return _find_visible(context.store.tables, request.ref, context.user)
+
+
+def cancel_operation(tx: Transaction, request: CancelOperationRequest, new_id: NewId) -> Operation:
+    """Cancel an operation, and return it. It may still have to undo or finish a step.
+
+    Raises:
+        CallError: It does not exist, the caller may not cancel it, or it is too late.
+    """
+    user = limited_user(tx, tx.caller)
+    operation = _find_visible(tx, request.ref, user)
+    driver = load_driver(operation.kind)
+    if operation.is_finished:
+        outcome = operation.phase.value
+        raise failed_precondition(f"the {operation.title} has already ended: it is {outcome}")
+    if driver is None:
+        raise failed_precondition(
+            f"a {operation.kind.value} cannot be canceled, but it can be reverted: "
+            f"{derived.describe_cancellation(operation)}"
+        )
+    if user is not None and driver.is_admin_only:
+        raise denied(f"only admins may cancel the {operation.title}, not {describe_user(user)}")
+    step: Step[Operation] = Step(tx, operation.id, new_id)
+    transitions.cancel(step, author_of(tx), force=request.force)
+    return step.operation
+
+
+def _find_visible(view: View, ref: str, user: User | None) -> Operation:
+    """Look up an operation by its ID, or by a prefix of the IDs that the user can see."""
+    if operation := view.get(Operation, ref) or derived.find_derived(view, ref):
+        if user is not None:
+            check_rows(view, user, (operation,))
+        return operation
+    visible = Tables()
+    for row in view.all(Operation):
+        if _is_visible(row, user):
+            visible.put(row)
+    return find(visible, Operation, ref)
+
+
+def _is_visible(operation: Operation, user: User | None) -> bool:
+    return user is None or user.covers(operation.stack)

@@ -1,0 +1,128 @@
+"""Presents drains and releases as operations.
+
+They are properties of a node or a service, have no claims, and are not stored as operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from skep.domain.base import replace
+from skep.domain.rows.nodes import Availability, Node
+from skep.domain.rows.objects import Service
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+    OperationPhase,
+    OperationWait,
+    WaitReason,
+)
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
+from skep.explain.text import join_names
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.resources.core.drains import find_drain_wait
+
+_DRAIN, _STACK, _SERVICE = "drain-", "release-stack-", "release-service-"
+_PHASES = {
+    UpdateState.UPDATING: OperationPhase.RUNNING,
+    UpdateState.ROLLBACK_STARTED: OperationPhase.REVERTING,
+    UpdateState.COMPLETED: OperationPhase.COMPLETED,
+}
+
+
+def list_derived(view: View) -> Iterator[Operation]:
+    """Yield the drains and releases in progress that are not part of something larger."""
+    for node in view.all(Node):
+        if node.availability is Availability.DRAIN and node.reboot is None:
+            drain = _describe_drain(view, node)
+            yield from () if drain.is_finished else (drain,)
+    stacks = [row for row in view.all(Stack) if row.update and row.update.state.is_active]
+    yield from (_describe_stack(view, stack) for stack in stacks)
+    covered = {change.name for row in stacks if row.update for change in row.update.services}
+    for service in view.all(Service):
+        if service.update and service.update.state.is_active and service.name not in covered:
+            yield _describe_service(view, service)
+
+
+def find_derived(view: View, ref: str) -> Operation | None:
+    """Return the latest drain or release with this ID, even if it has finished."""
+    if ref.startswith(_DRAIN) and (node := view.named(Node, ref.removeprefix(_DRAIN))):
+        return _describe_drain(view, node)
+    if ref.startswith(_STACK) and (stack := view.named(Stack, ref.removeprefix(_STACK))):
+        return _describe_stack(view, stack) if stack.update else None
+    if ref.startswith(_SERVICE) and (service := view.named(Service, ref.removeprefix(_SERVICE))):
+        return _describe_service(view, service) if service.update else None
+    return None
+
+
+def describe_cancellation(operation: Operation) -> str:
+    """Return the command that ends a drain or a release."""
+    if operation.kind is OperationKind.DRAIN:
+        return f"skep node update {operation.subject} --availability active"
+    group = "stack" if operation.id.startswith(_STACK) else "service"
+    return f"skep {group} rollback {operation.subject}"
+
+
+def _describe_drain(view: View, node: Node) -> Operation:
+    drain = Operation(id=f"{_DRAIN}{node.name}", kind=OperationKind.DRAIN, subject=node.name)
+    if node.availability is not Availability.DRAIN:
+        error = f"the availability of {node.name} is {node.availability.value}"
+        return replace(drain, phase=OperationPhase.CANCELED, error=error)
+    wait = find_drain_wait(view, node)
+    phase = OperationPhase.DRAINING if wait else OperationPhase.COMPLETED
+    return replace(drain, phase=phase, waiting_for=wait)
+
+
+def _describe_stack(view: View, stack: Stack) -> Operation:
+    update = stack.update
+    assert update is not None, stack.id
+    services = filter(None, (view.named(Service, change.name) for change in update.services))
+    release = Operation(
+        id=f"{_STACK}{stack.name}",
+        kind=OperationKind.RELEASE,
+        subject=stack.name,
+        stack=stack.name,
+        author=update.author,
+        created_at_ns=update.started_at_ns,
+        waiting_for=_find_release_wait(list(services), update.message),
+    )
+    return _with_outcome(release, update.state, update.reason or update.message)
+
+
+def _describe_service(view: View, service: Service) -> Operation:
+    update = service.update
+    assert update is not None, service.id
+    release = Operation(
+        id=f"{_SERVICE}{service.name}",
+        kind=OperationKind.RELEASE,
+        subject=service.name,
+        stack=stack_name(view, service),
+        created_at_ns=update.started_at_ns,
+        waiting_for=_find_release_wait([service], update.message),
+    )
+    is_done = update.is_requested and update.state is UpdateState.ROLLBACK_COMPLETED
+    state = UpdateState.COMPLETED if is_done else update.state
+    return _with_outcome(release, state, update.message)
+
+
+def _find_release_wait(services: list[Service], message: str) -> OperationWait:
+    if names := [service.name for service in services if service.is_awaiting_promotion]:
+        return OperationWait(reason=WaitReason.USER, subject=f"promote {join_names(names)}")
+    for service in services:
+        if service.budget_wait:
+            return OperationWait(
+                reason=WaitReason.BUDGET, subject=service.name, detail=service.budget_wait
+            )
+    subject = join_names([service.name for service in services])
+    return OperationWait(reason=WaitReason.UPDATE, subject=subject, detail=message)
+
+
+def _with_outcome(release: Operation, state: UpdateState, reason: str) -> Operation:
+    phase = _PHASES.get(state, OperationPhase.FAILED)
+    if not phase.is_final:
+        return replace(release, phase=phase)
+    outcome = "it is paused" if state.is_paused else "it was rolled back"
+    error = f"{outcome}: {reason}" if phase is OperationPhase.FAILED else ""
+    return replace(release, phase=phase, waiting_for=None, error=error)

@@ -1,0 +1,149 @@
+"""The interface through which a kind of operation reads and changes its row."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, TypeVar, cast
+
+from skep.domain.base import NodeId, Struct, replace
+from skep.domain.rows.objects import Task
+from skep.domain.rows.operations import Operation, OperationClaim, OperationPhase, OperationWait
+from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.workloads.resources.core import holds
+
+S = TypeVar("S", bound=Struct)
+NewId = Callable[[], str]
+
+# Errors and details may come from nodes and tasks, and are stored in the row.
+TEXT_LIMIT = 4000
+
+
+class LeaderFacts(NamedTuple):
+    """What the leader knows in addition to the database."""
+
+    node_id: NodeId | None = None
+    unreachable: Collection[str] = ()
+    """The node IDs of the managers that do not respond."""
+    leading_ns: int = 0
+    """How long this manager has led. Nodes cannot return while there is no leader."""
+    silent_ns: Callable[[Task], int | None] = lambda task: None
+    """Returns the time since a task's node was last heard from, or None if the task's status is
+    not from the node's current session.
+    """
+
+
+@dataclass(frozen=True)
+class Step(Generic[S]):
+    """One operation within a transaction. `S` is the type of its kind's state.
+
+    Every property reads the transaction, so it reflects the step's earlier writes.
+    """
+
+    tx: Transaction
+    id: str
+    new_id: NewId
+    leader: LeaderFacts = field(default_factory=LeaderFacts)
+
+    @property
+    def operation(self) -> Operation:
+        """The operation's row."""
+        operation = self.tx.get(Operation, self.id)
+        assert operation is not None, self.id
+        return operation
+
+    @property
+    def state(self) -> S:
+        """The part of the row that belongs to the operation's kind."""
+        operation = self.operation
+        return cast("S", getattr(operation, operation.kind.state_field))
+
+    @property
+    def phase(self) -> OperationPhase:
+        """The current phase."""
+        return self.operation.phase
+
+    @property
+    def elapsed_ns(self) -> int:
+        """The time spent in the current phase, since its claims were last granted."""
+        return self.tx.now_ns - self.operation.phase_started_at_ns
+
+    def update(self, **changes: Any) -> None:
+        """Change fields of the kind's state."""
+        self.write(**{self.operation.kind.state_field: replace(self.state, **changes)})
+
+    def write(self, **changes: Any) -> None:
+        """Change fields of the row. Nothing is written if they already have these values."""
+        operation = self.operation
+        if (changed := replace(operation, **changes)) != operation:
+            self.tx.update(changed)
+
+    def enter(self, phase: OperationPhase) -> None:
+        """Start a phase, or start the current one again."""
+        self.write(
+            phase=phase,
+            phase_started_at_ns=self.tx.now_ns,
+            waiting_for=None,
+            done_bytes=0,
+            total_bytes=0,
+        )
+
+    def wait(self, wait: OperationWait | None) -> None:
+        """Record what the operation is waiting for, or with None, that it no longer waits."""
+        self.write(waiting_for=wait and replace(wait, detail=wait.detail[:TEXT_LIMIT]))
+
+    def claim(self, wanted: Iterable[OperationClaim]) -> bool:
+        """Replace the operation's claims, and return whether it holds all of them.
+
+        Dropping claims always succeeds. Adding one gives up all others until all can be granted,
+        so it must not be done while a claimed resource is in an intermediate state. If this returns
+        False, the operation takes no further step until the controller has granted the claims.
+        """
+        claims.request(self.tx, self.operation, wanted)
+        return claims.grant(self.tx, self.operation, preempt=False)
+
+    def can_claim(self, wanted: Iterable[OperationClaim]) -> bool:
+        """Return whether `claim` would succeed now."""
+        return self.within(Transaction(self.tx, self.tx.now_ns)).claim(wanted)
+
+    def finish(self, error: str = "", warning: str = "") -> None:
+        """End the operation, restart the services that it holds, and release its claims.
+
+        Without an error, it has completed, even if it was canceled too late to have an effect.
+        """
+        holds.release(self.tx, self.id)
+        claims.request(self.tx, self.operation, ())
+        failure = OperationPhase.CANCELED if self.operation.canceled_by else OperationPhase.FAILED
+        self.enter(failure if error else OperationPhase.COMPLETED)
+        self.write(error=error[:TEXT_LIMIT], warning=warning[:TEXT_LIMIT])
+
+    def within(self, tx: Transaction) -> Step[S]:
+        """Return the same operation in a nested transaction, to try a change."""
+        return Step(tx, self.id, self.new_id, self.leader)
+
+    def for_other(self, operation_id: str) -> Step[Any]:
+        """Return another operation, such as a child, in the same transaction."""
+        return Step(self.tx, operation_id, self.new_id, self.leader)
+
+
+def create(tx: Transaction, operation: Operation, new_id: NewId) -> Step[Any]:
+    """Store a new operation. Its author defaults to its parent's, or else to the caller."""
+    parent = tx.get(Operation, operation.parent_id)
+    author = operation.author or (author_of(tx) if parent is None else parent.author)
+    tx.create(replace(operation, author=author, phase_started_at_ns=tx.now_ns))
+    return Step(tx, operation.id, new_id)
+
+
+def list_states(view: View, state_type: type[S]) -> Iterator[tuple[Operation, S]]:
+    """Yield each unfinished operation that has this type of state, with its state."""
+    for operation in claims.list_active(view):
+        if isinstance(state := getattr(operation, operation.kind.state_field), state_type):
+            yield operation, state
+
+
+def list_children(view: View, parent_id: str) -> list[Operation]:
+    """Return the children of an operation, including the finished ones."""
+    return [operation for operation in view.all(Operation) if operation.parent_id == parent_id]

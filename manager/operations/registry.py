@@ -1,0 +1,28 @@
+"""The driver of each kind of operation.
+
+Drivers are imported on first use, so a manager spends no memory on kinds that it never runs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from skep.domain.rows.operations import OperationKind
+from skep.manager.operations.driver import Driver
+
+
+def load_driver(kind: OperationKind) -> Driver[Any] | None:
+    """Return the driver of a kind, or None if operations of that kind are not stored."""
+    match kind:
+        case OperationKind.MOVE | OperationKind.EVACUATION:
+            from skep.manager.operations.moves import driver as moves
+
+            return moves.MOVE if kind is OperationKind.MOVE else moves.EVACUATION
+    return None
+
+
+def get_driver(kind: OperationKind) -> Driver[Any]:
+    """Return the driver of a stored operation."""
+    driver = load_driver(kind)
+    assert driver is not None, kind
+    return driver

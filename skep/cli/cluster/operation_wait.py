@@ -1,0 +1,70 @@
+"""Displays the progress of an operation. Every command that starts one waits for it here."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from skep.cli.terminal import output
+from skep.client import Cluster
+from skep.domain.rows.operations import Operation, OperationKind
+from skep.explain.operations import describe_progress
+from skep.explain.text import printable, short_id
+
+_DERIVED_KINDS = (OperationKind.DRAIN, OperationKind.RELEASE)
+
+
+def display_id(operation: Operation) -> str:
+    """Return the shortest form of an operation's ID that commands accept."""
+    return operation.id if operation.kind in _DERIVED_KINDS else short_id(operation.id)
+
+
+async def follow(
+    cluster: Cluster,
+    operation: Operation,
+    *,
+    timeout_s: float | None = None,
+    quiet: bool = False,
+    on_change: Callable[[Operation], object] = lambda operation: None,
+) -> Operation:
+    """Wait until an operation has completed, and return it.
+
+    Neither Ctrl-C nor a lost connection affects the operation.
+
+    Raises:
+        OperationFailed: It has failed or was canceled.
+        NotConverged: The timeout expired.
+    """
+    progress = output.Progress(quiet=quiet)
+
+    def report(current: Operation | None) -> None:
+        if current is None:
+            progress.update(f"{printable(operation.title)}: no manager responds; still waiting")
+            return
+        on_change(current)
+        if not current.is_finished:
+            progress.update(describe_progress(current))
+
+    try:
+        completed = await cluster.operations.wait(
+            operation.id, timeout_s=timeout_s, progress=report
+        )
+    except asyncio.CancelledError:
+        progress.done()
+        note_detached(operation)
+        raise
+    finally:
+        progress.done()
+    if completed.warning:
+        output.note(f"skep: warning: {printable(completed.warning)}")
+    return completed
+
+
+def note_detached(operation: Operation) -> None:
+    """Tell the user how to get back to an operation that the command no longer waits for."""
+    ref = display_id(operation)
+    cancel = f", or cancel it with 'skep operation cancel {ref}'"
+    output.note(
+        f"the {printable(operation.title)} continues; follow it with 'skep operation wait {ref}'"
+        + ("" if operation.kind in _DERIVED_KINDS else cancel)
+    )

@@ -1,0 +1,209 @@
+"""Long-running operations: their table, their claims, and the requests that apply to all kinds."""
+
+from __future__ import annotations
+
+import enum
+
+from skep.domain.base import Struct
+from skep.domain.rows.moves import Evacuation, VolumeMove
+from skep.domain.rows.objects import Object
+
+
+class OperationKind(enum.Enum):
+    """What an operation does."""
+
+    MOVE = "move"
+    EVACUATION = "evacuation"
+    """Moves the volumes off a node, and then drains it."""
+    BACKUP = "backup"
+    EXPORT = "export"
+    IMPORT = "import"
+    RESTORE = "restore"
+    VERIFICATION = "verification"
+    RECOVERY = "recovery"
+    """Restores the images and volumes of a cluster that was created from a backup."""
+    REBOOT = "reboot"
+    UPGRADE = "upgrade"
+    REBALANCE = "rebalance"
+    DRAIN = "drain"
+    """Not stored, but derived from a node's availability."""
+    RELEASE = "release"
+    """Not stored, but derived from the update status of a stack or service."""
+
+    @property
+    def state_field(self) -> str:
+        """The field of `Operation` that has the state of this kind."""
+        return _SHARED_STATE_FIELDS.get(self, self.value)
+
+
+_SHARED_STATE_FIELDS = {OperationKind.VERIFICATION: "restore"}
+
+
+class OperationPhase(enum.Enum):
+    """The current step of an operation, or its outcome. Each kind uses some of the steps."""
+
+    QUEUED = "queued"
+    COMPLETED = "completed"
+    FAILED = "failed"
+    CANCELED = "canceled"
+    RUNNING = "running"
+    CHECKING = "checking"
+    PREPARING = "preparing"
+    COPYING = "copying"
+    STAGING = "staging"
+    STOPPING = "stopping"
+    SYNCING = "syncing"
+    SWAPPING = "swapping"
+    LOADING = "loading"
+    FLUSHING = "flushing"
+    STARTING = "starting"
+    COMMITTING = "committing"
+    REVERTING = "reverting"
+    DRAINING = "draining"
+    REBOOTING = "rebooting"
+    INSTALLING = "installing"
+    RECOVERING = "recovering"
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the phase is an outcome."""
+        return self in (OperationPhase.COMPLETED, OperationPhase.FAILED, OperationPhase.CANCELED)
+
+
+class OperationPriority(enum.Enum):
+    """How an operation treats other operations that are stalled."""
+
+    NORMAL = "normal"
+    """It waits for its turn."""
+    PROTECTIVE = "protective"
+    """It saves or restores data, so it overtakes and preempts stalled operations."""
+    RECOVERY = "recovery"
+    """It replaces lost data, so it also cancels operations that wait for a lost node."""
+
+
+class ClaimResource(enum.Enum):
+    """What an operation can claim."""
+
+    NODE = "node"
+    VOLUME = "volume"
+    SERVICE = "service"
+    MAINTENANCE = "maintenance"
+    """The cluster's tolerance for one node that is deliberately out of service."""
+
+
+class OperationClaim(Struct, frozen=True, kw_only=True):
+    """A resource that an operation holds or is waiting for."""
+
+    resource: ClaimResource
+    key: str = ""
+    """The ID of a node, or the name of a volume or service."""
+    is_exclusive: bool = False
+    """Whether the operation interrupts or changes the resource, rather than only relying on it."""
+    is_granted: bool = False
+
+
+class WaitReason(enum.Enum):
+    """Why an operation cannot continue yet. `skep.explain.operations` has the text of each."""
+
+    OPERATION = "operation"
+    """Another operation must go first."""
+    CAPACITY = "capacity"
+    """Too many operations of its kind are running."""
+    BUDGET = "budget"
+    USER = "user"
+    NODE = "node"
+    """A node is down or not connected."""
+    PLACEMENT = "placement"
+    """No node is eligible."""
+    TASK_PREPARATION = "task-preparation"
+    TASK_HEALTH = "task-health"
+    TASK_EXIT = "task-exit"
+    RUN = "run"
+    """A job or one-off run must finish."""
+    UPDATE = "update"
+    STORAGE = "storage"
+    RETRY = "retry"
+
+
+class OperationWait(Struct, frozen=True, kw_only=True):
+    """What an operation is waiting for."""
+
+    reason: WaitReason
+    subject: str = ""
+    """The name of the node, task or service, or the title of the other operation."""
+    operation_id: str = ""
+    """The other operation, if the reason is OPERATION."""
+    detail: str = ""
+    """Specifics for users. If set, it is displayed instead of the reason's standard text."""
+    is_preemptible: bool = False
+    """Whether the operation can lend its claims, and repeat its phase afterward. It must have no
+    job and no half-finished change, and must replace this condition before it continues.
+    """
+
+
+class Operation(Object, frozen=True, kw_only=True):
+    """Work that the leader drives to completion, whether or not a client is waiting for it."""
+
+    kind: OperationKind
+    subject: str = ""
+    """What it acts on, such as "shop_data to w2"."""
+    stack: str = ""
+    """The stack whose users can see it. If empty, only users without stack limits can."""
+    author: str = ""
+    """Who started it, such as "deployer anna"."""
+    parent_id: str = ""
+    """The operation that started this one, and shares its claims and its age with it."""
+    priority: OperationPriority = OperationPriority.NORMAL
+    phase: OperationPhase = OperationPhase.QUEUED
+    phase_started_at_ns: int = 0
+    claims: tuple[OperationClaim, ...] = ()
+    waiting_for: OperationWait | None = None
+    done_bytes: int = 0
+    total_bytes: int = 0
+    """With `done_bytes`, the progress of the current phase, or 0 if it is unknown."""
+    canceled_by: str = ""
+    """Who has canceled it. It may still have to undo or finish a step."""
+    error: str = ""
+    """Why it failed or was canceled. It may quote a command's output."""
+    warning: str = ""
+    """What a user should know about its outcome."""
+    # The state of each kind. Exactly one is set; see `OperationKind.state_field`.
+    move: VolumeMove | None = None
+    evacuation: Evacuation | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether it has completed, failed or been canceled, including any cleanup."""
+        return self.phase.is_final
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether all of its claims are granted. Only then does it take steps."""
+        return all(claim.is_granted for claim in self.claims)
+
+    @property
+    def title(self) -> str:
+        """A noun phrase, such as "move of shop_data to w2"."""
+        return f"{self.kind.value} of {self.subject}" if self.subject else self.kind.value
+
+
+class ListOperationsRequest(Struct, frozen=True, kw_only=True):
+    """Lists the operations that the caller can see, and the drains and releases in progress."""
+
+    include_finished: bool = False
+    allow_stale: bool = False
+
+
+class ListOperationsResponse(Struct, frozen=True, kw_only=True):
+    """Operations, oldest first."""
+
+    operations: tuple[Operation, ...] = ()
+
+
+class CancelOperationRequest(Struct, frozen=True, kw_only=True):
+    """Cancels the operation `ref`, which then undoes what it has changed."""
+
+    request_id: str
+    ref: str
+    force: bool = False
+    """Do not wait for a node to undo its part. The operation's warning then says what is left."""
