@@ -36,6 +36,11 @@ _ACTIVITIES = {
 }
 
 
+def display_id(operation: Operation) -> str:
+    """Return the short form of an operation's ID, which commands accept."""
+    return operation.id if operation.kind.is_derived else short_id(operation.id)
+
+
 def describe_activity(kind: OperationKind) -> str:
     """Return the words that complete "the volume is being", such as "moved"."""
     return _ACTIVITIES.get(kind, f"used by a {kind.value}")

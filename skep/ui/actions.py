@@ -44,6 +44,7 @@ ACTIONS: Mapping[str, Action] = {
         ("ask/network", "Control/DiagnoseNetwork", _NO_BODY),
         ("ask/file", "Control/GetConfig", _NO_BODY),
         ("ask/volumes", "Control/ListVolumes", _NO_BODY),
+        ("ask/operations", "Control/ListOperations", _NO_BODY),
         ("ask/backups", "Control/ListBackups", _NO_BODY),
         ("ask/notifications", "Control/GetNotifications", _NO_BODY),
         ("do/scale", "Control/UpdateService", _FORM),
@@ -66,6 +67,7 @@ ACTIONS: Mapping[str, Action] = {
         ("do/label", "Control/UpdateNode", _FORM),
         ("do/rebalance", "Control/StartRebalance", _FORM),
         ("do/auto-rebalance", "Control/SetAutoRebalance", _FORM),
+        ("do/cancel-operation", "Control/CancelOperation", _FORM),
         ("do/role", "Identity/SetNodeRole", _FORM),
     )
 }

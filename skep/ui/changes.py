@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 
 from skep.client import Cluster
-from skep.ui import canary, files, nodes, services, stacks
+from skep.ui import canary, files, nodes, operations, services, stacks
 from skep.ui.calls import BadRequest, Params, Plan
 
 Planner = Callable[[Cluster, Params], Awaitable[Plan]]
@@ -35,6 +35,7 @@ PLANNERS: Mapping[str, Planner] = {
     "label": nodes.label,
     "rebalance": nodes.rebalance,
     "auto-rebalance": nodes.auto_rebalance,
+    "cancel-operation": operations.cancel,
     "role": nodes.role,
 }
 """The function that plans each change."""

@@ -1,16 +1,60 @@
-"""The data for the backup and notification pages. Managers limit it to what the user may see."""
+"""The operation, backup and notification pages. Managers limit their data to the user's stacks."""
 
 from __future__ import annotations
 
 from skep.client import Cluster
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.explain.backup_status import describe_backup, describe_series, list_warnings
 from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
+from skep.explain.operations import describe_status, display_id
 from skep.explain.text import to_seconds
-from skep.ui.calls import Params
+from skep.ui.calls import Params, Plan, require_str
 
 # `skep backup ls` lists all of them.
 MAX_BACKUPS = 200
+MAX_FINISHED_OPERATIONS = 50
+
+_SEVERITIES = {
+    OperationPhase.COMPLETED: "good",
+    OperationPhase.FAILED: "bad",
+    OperationPhase.CANCELED: "",
+}
+
+
+async def operations(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return the unfinished operations, oldest first, and the latest finished operations."""
+    rows = await cluster.operations.list(include_finished=True)
+    finished = [row for row in rows if row.is_finished]
+    finished.sort(key=lambda row: row.phase_started_at_ns, reverse=True)
+    return {
+        "warnings": [],
+        "active": [_build_operation(row) for row in rows if not row.is_finished],
+        "finished": list(map(_build_operation, finished[:MAX_FINISHED_OPERATIONS])),
+    }
+
+
+def _build_operation(operation: Operation) -> dict[str, object]:
+    text = ": ".join(filter(None, (operation.phase.value, describe_status(operation))))
+    return {
+        "id": display_id(operation),
+        "title": operation.title,
+        "stack": operation.stack,
+        "author": operation.author,
+        "started": to_seconds(operation.created_at_ns),
+        "status": (_SEVERITIES.get(operation.phase, "busy"), text),
+        "can_cancel": not (operation.is_finished or operation.kind.is_derived),
+    }
+
+
+async def cancel(cluster: Cluster, params: Params) -> Plan:
+    """Plan the cancellation of an operation."""
+    operation = await cluster.operations.get(require_str(params, "ref"))
+    return Plan(
+        effects=(f"the {operation.title} will stop, and undo the step that it is working on",),
+        command=f"skep operation cancel {display_id(operation)}",
+        apply=lambda: cluster.operations.cancel(operation.id),
+    )
 
 
 async def backups(cluster: Cluster, params: Params) -> dict[str, object]:

@@ -347,6 +347,7 @@ READS: Calls = {
     "network": network,
     "file": file,
     "volumes": volumes,
+    "operations": operations.operations,
     "backups": operations.backups,
     "notifications": operations.notifications,
 }

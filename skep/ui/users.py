@@ -81,6 +81,7 @@ MINIMUM_ROLES: Mapping[str, UserRole] = {
     "rollback-stack": UserRole.DEPLOYER,
     "remove-stack": UserRole.DEPLOYER,
     "create-file": UserRole.DEPLOYER,
+    "cancel-operation": UserRole.DEPLOYER,
     "remove-file": UserRole.DEPLOYER,
     "availability": UserRole.ADMIN,
     "label": UserRole.ADMIN,

@@ -21,6 +21,7 @@ PAGES = {
     "/files": "Create a secret",
     "/volumes": "Nothing to display",
     "/images": "Nothing to display",
+    "/operations": "No operations are in progress",
     "/backups": "There are no backups",
     "/notifications": "There are no open incidents",
     "/deploy": "Deploy",

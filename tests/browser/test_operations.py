@@ -1,4 +1,4 @@
-"""The pages for backups and notifications, with real backups and a real failure."""
+"""The pages for operations, backups and notifications, with real moves, backups and failures."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from tests.browser.conftest import running_ui
 from tests.browser.test_page import create_user
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import local_cluster
+from tests.support.moves import StatefulService
 from tests.support.receivers import http_receiver
 
 STACK = """
@@ -52,3 +53,30 @@ def test_backups_and_notifications(window: Browser, tmp_path: Path) -> None:
             window.run("dispatchEvent(new CustomEvent('goto', { detail: '/notifications' }))")
             window.sees("restricted to admins")
             window.open("about:blank")
+
+
+def test_a_move_is_listed_and_canceled(window: Browser, tmp_path: Path) -> None:
+    with local_cluster(tmp_path, "--managers=1", "--workers=2", stack=None) as cluster:
+        db = StatefulService(cluster, "db")
+        anna = create_user(cluster, tmp_path, "anna", "--role", "deployer", "--stacks", "shop")
+        with db.delay_exit():
+            cluster.skep("volume", "move", db.volume, db.target, "--detach")
+            with running_ui(anna) as address:
+                window.open(address)
+                window.click("Operations")
+                window.sees("No operations are in progress")
+                window.open("about:blank")
+            with running_ui(cluster) as address:
+                window.open(address)
+                window.errors()
+                window.click("Operations")
+                window.sees(f"move of {db.volume} to {db.target}", "waiting for db.1 to exit")
+                window.screenshot(tmp_path / "operations.png")
+                window.click("Cancel")
+                window.sees("skep operation cancel", within="dialog")
+                window.click("Cancel operation")
+                window.sees("No operations are in progress", "canceled by")
+                assert window.errors() == []
+                window.open("about:blank")
+        assert db.events() == ["start", "stop", "start"]
+        assert db.node() == db.source

@@ -7,16 +7,9 @@ from collections.abc import Callable
 
 from skep.cli.terminal import output
 from skep.client import Cluster
-from skep.domain.rows.operations import Operation, OperationKind
-from skep.explain.operations import describe_progress
-from skep.explain.text import printable, short_id
-
-_DERIVED_KINDS = (OperationKind.DRAIN, OperationKind.RELEASE)
-
-
-def display_id(operation: Operation) -> str:
-    """Return the shortest form of an operation's ID that commands accept."""
-    return operation.id if operation.kind in _DERIVED_KINDS else short_id(operation.id)
+from skep.domain.rows.operations import Operation
+from skep.explain.operations import describe_progress, display_id
+from skep.explain.text import printable
 
 
 async def follow(
@@ -66,5 +59,5 @@ def note_detached(operation: Operation) -> None:
     cancel = f", or cancel it with 'skep operation cancel {ref}'"
     output.note(
         f"the {printable(operation.title)} continues; follow it with 'skep operation wait {ref}'"
-        + ("" if operation.kind in _DERIVED_KINDS else cancel)
+        + ("" if operation.kind.is_derived else cancel)
     )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from skep.cli.cluster import session
 from skep.cli.cluster.moves import follow_moves
-from skep.cli.cluster.operation_wait import display_id
 from skep.cli.parser.storage import VolumeMoveOptions
 from skep.client import Cluster
+from skep.explain.operations import display_id
 
 
 @session.on_cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from skep.cli.cluster import session
-from skep.cli.cluster.operation_wait import display_id, follow
+from skep.cli.cluster.operation_wait import follow
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.operation import (
     OperationCancelOptions,
@@ -17,7 +17,7 @@ from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster, OperationFailed
 from skep.domain.rows.operations import Operation
-from skep.explain.operations import describe_status
+from skep.explain.operations import describe_status, display_id
 from skep.explain.text import ago, printable, to_seconds
 from skep.listing.fields import Field, Fields
 from skep.listing.objects import to_json_value

@@ -31,6 +31,11 @@ class OperationKind(enum.Enum):
     """Not stored, but derived from the update status of a stack or service."""
 
     @property
+    def is_derived(self) -> bool:
+        """Whether operations of this kind are only a view of other rows."""
+        return self in (OperationKind.DRAIN, OperationKind.RELEASE)
+
+    @property
     def state_field(self) -> str:
         """The field of `Operation` that has the state of this kind."""
         return _SHARED_STATE_FIELDS.get(self, self.value)

@@ -8,7 +8,7 @@ import { home } from "./home.js";
 import { file, images, list, network, volumes } from "./lists.js";
 import { service } from "./service.js";
 import { node } from "./node.js";
-import { backups, notifications } from "./operations.js";
+import { backups, notifications, operations } from "./operations.js";
 import { search } from "./search.js";
 import { stack } from "./stack.js";
 import { terminal } from "./terminal.js";
@@ -27,6 +27,7 @@ const VIEWS = {
   file,
   volumes,
   images,
+  operations,
   backups,
   notifications,
   terminal,
@@ -37,7 +38,7 @@ const VIEWS = {
   networks: list("networks"),
   files: list("files"),
 };
-const MENU = { "/": "Overview", "/stacks": "Stacks", "/networks": "Networks", "/files": "Configs & secrets", "/volumes": "Volumes", "/images": "Images", "/backups": "Backups" };
+const MENU = { "/": "Overview", "/stacks": "Stacks", "/networks": "Networks", "/files": "Configs & secrets", "/volumes": "Volumes", "/images": "Images", "/backups": "Backups", "/operations": "Operations" };
 
 const live = new Live();
 const bar = document.getElementById("bar");

@@ -1,11 +1,12 @@
-// The pages for backups and notifications.
+// The pages for operations, backups and notifications.
 
-import { createLoader, query, showLines } from "./api.js";
-import { age, el, fill, size } from "./dom.js";
+import { change, createLoader, query, showLines } from "./api.js";
+import { age, el, fill, saveFocus, size } from "./dom.js";
 import { dataTable, linkTo } from "./lists.js";
 
 // These objects are not part of the live state.
 const POLL_INTERVAL_MS = 5000;
+const OPERATIONS_POLL_INTERVAL_MS = 1000;
 
 const ago = (time) => (time ? el("span", { title: new Date(time * 1000).toLocaleString() }, `${age(time)} ago`) : "never");
 const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, text));
@@ -16,22 +17,51 @@ function section(title, heads, rows, emptyText) {
 }
 
 /** Returns a view that periodically fetches and renders an endpoint's data. */
-function polledPage(title, endpoint, render) {
-  return (main) => {
+function polledPage(title, endpoint, render, intervalMs = POLL_INTERVAL_MS) {
+  return (main, live) => {
     const body = el("div", { class: "page polled" }, "…");
     fill(main, el("h1", {}, title), body);
     const show = (...parts) => {
+      const restoreFocus = saveFocus(body);
       fill(body, parts);
-      loader.refresh(POLL_INTERVAL_MS);
+      restoreFocus();
+      loader.refresh(intervalMs);
     };
     const loader = createLoader(
       () => query(endpoint),
-      (data) => show(data.warnings.map((text) => el("p", { class: "finding message" }, text)), render(data)),
+      (data) => show(data.warnings.map((text) => el("p", { class: "finding message" }, text)), render(data, live)),
       (error) => show(el("p", { class: "problem" }, error.message)),
     );
     return Object.assign(() => {}, { close: loader.close });
   };
 }
+
+function operationTable(title, rows, may, emptyText) {
+  const cancelButton = (row) => {
+    const click = () => change("Cancel operation", "cancel-operation", { ref: row.id });
+    return el("button", { class: "small", "aria-label": `Cancel the ${row.title}`, on: { click } }, "Cancel");
+  };
+  const cells = (row) => [
+    row.title,
+    row.id,
+    linkTo("stack", row.stack),
+    row.author,
+    row.started ? ago(row.started) : "",
+    status(row.status),
+    row.can_cancel && may.includes("cancel-operation") ? cancelButton(row) : "",
+  ];
+  return section(title, ["Operation", "ID", "Stack", "Author", "Started", "Status", ""], rows.map(cells), emptyText);
+}
+
+export const operations = polledPage(
+  "Operations",
+  "operations",
+  (data, live) => [
+    operationTable("In progress", data.active, live.me.may, "No operations are in progress."),
+    operationTable("Recently finished", data.finished, live.me.may, "No operations have finished."),
+  ],
+  OPERATIONS_POLL_INTERVAL_MS,
+);
 
 export const backups = polledPage("Backups", "backups", (data) => [
   section(

@@ -217,6 +217,7 @@ def test_minimum_roles_match_api_permissions() -> None:
         "rebalance": "Control/StartRebalance",
         "auto-rebalance": "Control/SetAutoRebalance",
         "role": "Identity/SetNodeRole",
+        "cancel-operation": "Control/CancelOperation",
     }
     service_actions = {*SERVICE_ACTIONS, "edit", "rollback"}
     assert PLANNERS.keys() - service_actions == MINIMUM_ROLES.keys() == calls.keys()
