@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -94,7 +94,7 @@ class ObservedNetwork:
 class _FreePorts(RouterPorts):
     """The router's ports on a simulated machine, where no other process can use them."""
 
-    async def check(self, ports: Sequence[int]) -> str:
+    async def check(self, ports: Iterable[int]) -> str:
         return ""
 
 
