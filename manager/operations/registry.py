@@ -18,6 +18,10 @@ def load_driver(kind: OperationKind) -> Driver[Any] | None:
             from skep.manager.operations.moves import driver as moves
 
             return moves.MOVE if kind is OperationKind.MOVE else moves.EVACUATION
+        case OperationKind.REBOOT:
+            from skep.manager.operations.reboots.driver import REBOOT
+
+            return REBOOT
     return None
 
 

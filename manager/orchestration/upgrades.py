@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, NodeId, lookup, replace
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeDescription, NodeUpgrade
-from skep.domain.rows.reboots import Reboot
+from skep.domain.rows.operations import Operation
 from skep.explain.text import format_duration
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -22,12 +22,9 @@ GRACE_NS = 30 * SECOND_NS
 
 def require_no_reboot(view: View) -> None:
     """Raise CallError if a reboot is in progress."""
-    for reboot in view.all(Reboot):
-        if not reboot.is_finished:
-            raise failed_precondition(
-                f"a reboot of {reboot.pending[0].name} is in progress; follow it with 'skep node "
-                "reboot --status', or stop it with 'skep node reboot --cancel'"
-            )
+    for operation in view.all(Operation):
+        if operation.reboot is not None and not operation.is_finished:
+            raise failed_precondition(f"a {operation.title} is in progress")
 
 
 def require_no_upgrade(view: View, now_ns: int) -> None:

@@ -11,7 +11,6 @@ from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.rebalance import Rebalance
-from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery, RecoveryPhase
 from skep.domain.rows.restores import Restore
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -46,7 +45,6 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
         defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
-        defer("reboots", _create_reboot_driver, {Reboot: lambda reboot: not reboot.is_finished}),
         defer("rebalance", _create_rebalancer, {Rebalance: bool}),
         defer("restores", _create_restorer, {Restore: lambda restore: not restore.is_finished}),
         defer("recovery", _create_recovery_driver, {Recovery: _is_recovering}),
@@ -97,12 +95,6 @@ def _create_operations(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.operations.actor import OperationController
 
     return OperationController(execs, keys, term)
-
-
-def _create_reboot_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.operations.reboots.actor import RebootDriver
-
-    return RebootDriver(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_rebalancer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -409,9 +409,6 @@ class Reboots(Blocking[reboots.Reboots]):
 
     plan = blocking(reboots.Reboots.plan)
     start = blocking(reboots.Reboots.start)
-    list = blocking(reboots.Reboots.list)
-    wait = blocking(reboots.Reboots.wait, callback="progress")
-    cancel = blocking(reboots.Reboots.cancel)
 
 
 class Rebalancing(Blocking[rebalance.Rebalancing]):

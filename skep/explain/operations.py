@@ -25,6 +25,7 @@ _WAITS = {
     WaitReason.UPDATE: "waiting for the update of {subject}",
     WaitReason.STORAGE: "waiting for the shared storage",
     WaitReason.RETRY: "retrying",
+    WaitReason.ELECTION: "waiting for the new leader to contact the other managers",
 }
 _ACTIVITIES = {
     OperationKind.MOVE: "moved",

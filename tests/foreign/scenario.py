@@ -287,8 +287,6 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
         read("PlanDrain", {"nodes": ["nothing"]}, {}, fails="NOT_FOUND"),
         read("PlanReboot", {"nodes": ["nothing"]}, {}, fails="NOT_FOUND"),
         write("RebootNodes", {"nodes": ["nothing"]}, fails="NOT_FOUND"),
-        write("CancelReboot", {}, fails="FAILED_PRECONDITION"),
-        read("ListReboots", {}, {}),
         write("CancelRebalance", {}, fails="FAILED_PRECONDITION"),
         write("SetAutoRebalance", {}),
         read("PlanRebalance", {}, {}),

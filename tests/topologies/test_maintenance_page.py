@@ -49,7 +49,13 @@ def list_routers(manager: Machine) -> set[str]:
 
 
 def is_awaiting_unlock(manager: Machine) -> bool:
-    return "skep unlock" in manager.run("node", "reboot", "--status", "--detach").stdout
+    return "skep unlock" in manager.run("operation", "ls").stdout
+
+
+def is_completed(operations: str) -> bool:
+    return any(
+        "all nodes" in line and "completed" in line.lower() for line in operations.split("\n")
+    )
 
 
 @contextlib.contextmanager
@@ -99,7 +105,7 @@ def test_reboots_drains_and_node_timeout(topology: Topology) -> None:
         eventually(w1.finish_reboot, WITHIN_S, "w1 reboots")
         eventually(m1.finish_reboot, WITHIN_S, "m1 reboots")
         assert command.result().returncode != 0, "the CLI dies with its machine"
-        assert m1.skep(*words(status), within_s=WITHIN_S) == "w1\nm1\n"
+        eventually(lambda: is_completed(m1.run(*words(status)).stdout), WITHIN_S, "it completes")
         assert describe(m1) == all_ready
 
         command = pool.submit(m1.run, *words(unlucky), within_s=WITHIN_S)
@@ -134,7 +140,7 @@ def test_managers_reboot_in_turn_and_wait_to_be_unlocked(topology: Topology) -> 
     m2.join(m1, role="manager")
     m3.join(m1, role="manager")
     key = m1.skep("cluster", "unlock-key", "--quiet")
-    m1.skep("node", "reboot", "--all", "--yes", "--detach")
+    reboot = m1.skep("node", "reboot", "--all", "--yes", "--detach").strip()
     # m1 is the leader.
     for machine, observer in ((m2, m1), (m3, m1), (m1, m2)):
         eventually(machine.finish_reboot, WITHIN_S, f"{machine.name} reboots")
@@ -142,7 +148,7 @@ def test_managers_reboot_in_turn_and_wait_to_be_unlocked(topology: Topology) -> 
         assert not any(other.finish_reboot() for other in managers)
         (machine.disk / "var/lib/root/key").write_text(key)
         machine.skep("unlock", "--unlock-key-file", "/var/lib/root/key")
-    assert m2.skep("node", "reboot", "--status", within_s=WITHIN_S) == "m2\nm3\nm1\n"
+    m2.skep("operation", "wait", reboot, within_s=WITHIN_S)
     assert set(describe(m2).values()) == {"ready active"}
 
 

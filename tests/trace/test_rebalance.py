@@ -13,6 +13,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.rebalance import (
     CancelRebalanceRequest,
     Rebalance,
@@ -54,6 +55,9 @@ def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     stage.silent_ns = silent_ns
     stage.register("n1", labels=(("zone", "a"),))
     return stage
+
+
+REBOOT = Operation(id="r", kind=OperationKind.REBOOT, reboot=Reboot(pending=()))
 
 
 def crowd(stage: Stage, *specs: ServiceSpec) -> None:
@@ -200,7 +204,7 @@ CANCEL = partial(api.cancel_rebalance, request=CancelRebalanceRequest(request_id
         (lambda stage: stage.set_availability("new", Availability.DRAIN), 2),
         (lambda stage: stage.kill_node("n1"), 2),
         (lambda stage: stage.store.commit(CANCEL), 2),
-        (lambda stage: stage.store.commit(lambda tx: tx.create(Reboot(id="r", pending=()))), 2),
+        (lambda stage: stage.store.commit(lambda tx: tx.create(REBOOT)), 2),
     ],
 )
 def test_other_changes_take_precedence(

@@ -9,7 +9,6 @@ import pytest
 
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs, replace
 from skep.domain.messages.session import SESSION_FORMAT, RegisterRequest
-from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     REBOOT_ATTRIBUTE,
@@ -19,29 +18,36 @@ from skep.domain.rows.nodes import (
     Node,
 )
 from skep.domain.rows.objects import UnlockKey
-from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+    OperationPhase,
+    OperationPriority,
+    WaitReason,
+)
 from skep.domain.rows.pool import POOL_ID, REPORT_ATTRIBUTE, Brick, StoragePool
 from skep.domain.rows.reboots import (
-    CancelRebootRequest,
     InterruptionKind,
-    Reboot,
     RebootNodesRequest,
-    RebootPhase,
 )
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
+from skep.explain.operations import describe_status
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.reboots.core import api, checks, steps
+from skep.manager.operations import transitions
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import LeaderFacts, Step
+from skep.manager.operations.reboots.core import api, checks
 from skep.manager.orchestration.dispatcher.core.nodes import directive_for, register
 from skep.manager.orchestration.upgrades import acquire_lease
 from skep.manager.workloads.resources.core.autolock import ROW_ID
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, serving
+from tests.trace.support.operations import IDS, take_step
 from tests.trace.support.stage import Stage, spec
 
 __all__ = ["stage"]
 
-IDS = map("reboot{}".format, itertools.count())
 NAMES = ("n1", "n2", "n3")
 TIMEOUT_S = 20
 
@@ -76,8 +82,8 @@ def change(stage: Stage, name: str, **fields: Any) -> None:
     stage.store.commit(lambda tx: tx.update(replace(stage.node(name), **fields)))
 
 
-def start(stage: Stage, *names: str, accept: bool = False) -> Reboot:
-    def write(tx: Transaction) -> Reboot:
+def start(stage: Stage, *names: str, accept: bool = False) -> Operation:
+    def write(tx: Transaction) -> Operation:
         lists = (checks.list_interruptions(tx, stage.node(name), ()) for name in names if accept)
         request = RebootNodesRequest(
             request_id="r",
@@ -90,19 +96,41 @@ def start(stage: Stage, *names: str, accept: bool = False) -> Reboot:
     return stage.store.commit(write)
 
 
-def run(stage: Stage, seconds: int = 5, *, unreachable: str = "", leading_s: int = 999) -> Reboot:
-    facts = steps.LeaderFacts(None, (unreachable,), leading_s * SECOND_NS, lambda task: True)
-
-    def advance(tx: Transaction) -> None:
-        if (reboot := api.find_active(tx)) is not None:
-            steps.advance(tx, reboot, facts)
-
+def run(
+    stage: Stage, seconds: int = 5, *, unreachable: str = "", leading_s: int = 999
+) -> Operation:
+    facts = LeaderFacts(None, (unreachable,), leading_s * SECOND_NS, lambda task: 0)
     for _ in range(seconds):
-        stage.store.commit(advance)
+        if not get_reboot(stage).is_finished:
+            take_step(stage, get_reboot(stage).id, transitions.advance, facts)
         stage.run()
         stage.advance(1)
-    latest: Reboot = list(stage.store.tables.all(Reboot))[-1]
-    return latest
+    return get_reboot(stage)
+
+
+def get_reboot(stage: Stage) -> Operation:
+    reboots: list[Operation] = [row for row in stage.store.tables.all(Operation) if row.reboot]
+    return max(reboots, key=lambda row: row.id)
+
+
+def use_node(stage: Stage, name: str, priority: OperationPriority) -> str:
+    """Create another operation that relies on a node, and return its ID."""
+    other = Operation(
+        id=next(IDS),
+        kind=OperationKind.MOVE,
+        subject="data",
+        priority=priority,
+        claims=(claims.on_node(name),),
+    )
+    stage.store.commit(lambda tx: tx.create(other))
+    return other.id
+
+
+def is_granted(stage: Stage, operation_id: str) -> bool:
+    def grant(tx: Transaction) -> bool:
+        return claims.grant(tx, Step[Any](tx, operation_id, IDS.__next__).operation, preempt=True)
+
+    return stage.store.commit(grant)
 
 
 def ordered(stage: Stage) -> list[str]:
@@ -110,8 +138,10 @@ def ordered(stage: Stage) -> list[str]:
     return [name for name, directive in directives.items() if directive and directive.reboot]
 
 
-def cancel(stage: Stage) -> None:
-    stage.store.commit(lambda tx: api.cancel_reboot(tx, CancelRebootRequest(request_id="c")))
+def cancel(stage: Stage, *, force: bool = False) -> None:
+    take_step(
+        stage, get_reboot(stage).id, lambda step: transitions.cancel(step, "ada", force=force)
+    )
 
 
 def make_managers(stage: Stage) -> None:
@@ -128,9 +158,9 @@ def test_only_a_new_boot_restores_the_availability(
     run(stage)
     stage.mark_down("n1")
     boot(stage, "n1", "first")
-    assert run(stage).phase is RebootPhase.REBOOTING
+    assert run(stage).phase is OperationPhase.REBOOTING
     boot(stage, "n1", "second")
-    assert run(stage).phase is RebootPhase.COMPLETED
+    assert run(stage).phase is OperationPhase.COMPLETED
     assert (stage.node("n1").availability, ordered(stage)) == (availability, [])
 
 
@@ -138,8 +168,8 @@ def test_stops_if_a_node_does_not_return_while_there_is_a_leader(stage: Stage) -
     start(stage, "n1", "n2")
     run(stage)
     stage.kill_node("n1")
-    assert run(stage, TIMEOUT_S, leading_s=1).phase is RebootPhase.REBOOTING
-    assert run(stage).message.startswith("n1 did not return within 20 s; it stays drained")
+    assert run(stage, TIMEOUT_S, leading_s=1).phase is OperationPhase.REBOOTING
+    assert describe_status(run(stage)).startswith("n1 did not return within 20 s; n1 stays drained")
     assert ordered(stage) == []
     assert stage.node("n2").availability is Availability.ACTIVE
 
@@ -148,10 +178,10 @@ def test_error_of_the_agent_ends_only_its_own_reboot(stage: Stage) -> None:
     first = start(stage, "n1")
     run(stage)
     boot(stage, "n1", "first", (REBOOT_ERROR_ATTRIBUTE, f"{first.id}: inhibited"))
-    assert run(stage).message == "n1 failed to reboot: inhibited"
+    assert describe_status(run(stage)) == "n1 failed to reboot: inhibited"
     assert stage.node("n1").availability is Availability.ACTIVE
     start(stage, "n1")
-    assert run(stage).phase is RebootPhase.REBOOTING
+    assert run(stage).phase is OperationPhase.REBOOTING
 
 
 def test_rejections_change_nothing(stage: Stage) -> None:
@@ -177,13 +207,13 @@ def test_pinned_service_needs_confirmation_and_must_recover(
     with pytest.raises(CallError, match="not confirmed: web"):
         start(stage, "n1")
     start(stage, "n1", accept=True)
-    assert run(stage).phase is RebootPhase.REBOOTING
+    assert run(stage).phase is OperationPhase.REBOOTING
     assert not serving(stage, "web")
     boot(stage, "n1", "second")
     stage.workers[NodeId("n1")].is_alive = False
-    assert run(stage).message == "these services have not recovered: web"
+    assert describe_status(run(stage)) == "these services have not recovered: web"
     stage.workers[NodeId("n1")].is_alive = True
-    assert run(stage).phase is RebootPhase.COMPLETED
+    assert run(stage).phase is OperationPhase.COMPLETED
 
 
 def test_waits_for_the_disruption_budget_until_canceled(stage: Stage) -> None:
@@ -191,7 +221,7 @@ def test_waits_for_the_disruption_budget_until_canceled(stage: Stage) -> None:
     stage.run()
     stage.kill_node("n3")
     start(stage, "n1", accept=True)
-    assert "disruption budget" in run(stage, 2 * TIMEOUT_S).message
+    assert "disruption budget" in describe_status(run(stage, 2 * TIMEOUT_S))
     assert (len(serving(stage, "db")), ordered(stage)) == (2, [])
     cancel(stage)
     assert stage.node("n1").availability is Availability.ACTIVE
@@ -203,7 +233,13 @@ def test_cancel_finishes_the_node_that_is_rebooting(stage: Stage) -> None:
     cancel(stage)
     boot(stage, "n1", "second")
     reboot = run(stage)
-    assert (reboot.done, reboot.message, ordered(stage)) == (("n1",), "it was canceled", [])
+    assert reboot.reboot is not None
+    assert (reboot.reboot.done, reboot.phase, ordered(stage)) == (
+        ("n1",),
+        OperationPhase.CANCELED,
+        [],
+    )
+    assert reboot.error == "it was canceled by ada (not completed: n2)"
     assert stage.node("n1").availability is Availability.ACTIVE
 
 
@@ -211,13 +247,13 @@ def test_operator_overrides_the_availability(stage: Stage) -> None:
     start(stage, "n1")
     run(stage, 1)
     stage.set_availability("n1", Availability.PAUSE)
-    assert "availability of n1 was changed" in run(stage).message
+    assert "availability of n1 was changed" in describe_status(run(stage))
     assert stage.node("n1").availability is Availability.PAUSE
     start(stage, "n2")
     run(stage)
     stage.set_availability("n2", Availability.DRAIN)
     boot(stage, "n2", "second")
-    assert run(stage).phase is RebootPhase.COMPLETED
+    assert run(stage).phase is OperationPhase.COMPLETED
     assert stage.node("n2").availability is Availability.DRAIN
 
 
@@ -225,7 +261,7 @@ def test_manager_that_fails_during_the_drain_prevents_the_reboot(stage: Stage) -
     make_managers(stage)
     start(stage, "n1")
     run(stage, 1)
-    assert "no quorum" in run(stage, TIMEOUT_S + 2, unreachable="n2").message
+    assert "no quorum" in describe_status(run(stage, TIMEOUT_S + 2, unreachable="n2"))
     assert (stage.node("n1").availability, ordered(stage)) == (Availability.ACTIVE, [])
 
 
@@ -237,28 +273,28 @@ def reconnect_after_order(stage: Stage) -> None:
     assert ordered(stage) == ["n1"]
     reconnect(stage, "n1")
     assert ordered(stage) == []
-    assert "no quorum" in run(stage, unreachable="n2").message
+    assert "no quorum" in describe_status(run(stage, unreachable="n2"))
     assert ordered(stage) == []
 
 
 def test_order_is_repeated_only_after_a_new_check(stage: Stage) -> None:
     reconnect_after_order(stage)
-    assert (run(stage).message, ordered(stage)) == ("", ["n1"])
+    assert (describe_status(run(stage)), ordered(stage)) == ("waiting for node n1", ["n1"])
 
 
 def test_node_that_reboots_while_its_order_is_suspended_is_recognized(stage: Stage) -> None:
     reconnect_after_order(stage)
     boot(stage, "n1", "second")
     reconnect(stage, "n1")
-    assert (run(stage).phase, ordered(stage)) == (RebootPhase.COMPLETED, [])
+    assert (run(stage).phase, ordered(stage)) == (OperationPhase.COMPLETED, [])
     assert stage.node("n1").availability is Availability.ACTIVE
 
 
 def test_suspended_order_times_out_with_its_reason(stage: Stage) -> None:
     reconnect_after_order(stage)
     reboot = run(stage, TIMEOUT_S, unreachable="n2")
-    assert (reboot.phase, ordered(stage)) == (RebootPhase.FAILED, [])
-    assert "no quorum" in reboot.message
+    assert (reboot.phase, ordered(stage)) == (OperationPhase.FAILED, [])
+    assert "no quorum" in describe_status(reboot)
     assert stage.node("n1").availability is Availability.DRAIN
 
 
@@ -283,11 +319,12 @@ def test_confirmation_names_the_traffic_of_the_only_relay(stage: Stage) -> None:
 def test_next_node_waits_until_the_manager_is_unlocked(stage: Stage) -> None:
     make_managers(stage)
     stage.store.commit(lambda tx: tx.create(UnlockKey(id=ROW_ID, key="key")))
-    reboot = start(stage, "n1", "n2", accept=True)
+    reboot = start(stage, "n1", "n2", accept=True).reboot
+    assert reboot is not None
     assert reboot.pending[0].accepted == (InterruptionKind.LOCKED_MANAGER,)
     run(stage)
     boot(stage, "n1", "second")
-    assert "skep unlock" in run(stage, unreachable="n1").message
+    assert "skep unlock" in describe_status(run(stage, unreachable="n1"))
     run(stage)
     assert ordered(stage) == ["n2"]
 
@@ -306,34 +343,78 @@ def test_next_storage_node_waits_for_a_new_comparison(stage: Stage) -> None:
     boot(stage, "n1", "second")
     for text in ("0", "1, behind: 0"):
         report(text)
-        assert "in sync" in run(stage).message
+        assert "in sync" in describe_status(run(stage))
     report("1")
     run(stage)
     assert ordered(stage) == ["n2"]
 
 
-def test_waits_for_a_move(stage: Stage) -> None:
-    state = VolumeMove(volumes=(("data", ""),), source_id=NodeId("n2"), target_id=NodeId("n1"))
-    move = Operation(id="m", kind=OperationKind.MOVE, move=state)
-    stage.store.commit(lambda tx: tx.create(move))
+def test_waits_for_an_operation_that_uses_the_node(stage: Stage) -> None:
+    move = use_node(stage, "n1", OperationPriority.NORMAL)
+    assert is_granted(stage, move)
     start(stage, "n1")
-    assert run(stage, 2 * TIMEOUT_S).message == "waiting for the move of data"
-    stage.store.commit(lambda tx: tx.remove(Operation, move.id))
-    assert run(stage).phase is RebootPhase.REBOOTING
+    assert "waiting for the move of data" in describe_status(run(stage, 2 * TIMEOUT_S))
+    assert stage.node("n1").availability is Availability.ACTIVE
+    take_step(stage, move, Step.finish)
+    assert run(stage).phase is OperationPhase.REBOOTING
+
+
+def test_backup_borrows_the_node_during_the_drain_and_delays_the_order(stage: Stage) -> None:
+    stage.create(spec(mode=ServiceMode.GLOBAL_JOB))
+    stage.run()
+    start(stage, "n1")
+    run(stage)
+    assert not is_granted(stage, use_node(stage, "n1", OperationPriority.NORMAL))
+    backup = use_node(stage, "n1", OperationPriority.PROTECTIVE)
+    assert is_granted(stage, backup)
+    stage.remove("web")
+    wait = run(stage, 2 * TIMEOUT_S).waiting_for
+    assert wait is not None
+    assert (wait.reason, wait.operation_id, ordered(stage)) == (WaitReason.OPERATION, backup, [])
+    take_step(stage, backup, Step.finish)
+    run(stage)
+    assert ordered(stage) == ["n1"]
+
+
+def test_nothing_starts_on_a_node_from_its_order_until_it_returns(stage: Stage) -> None:
+    start(stage, "n1", "n2")
+    run(stage)
+    backup = use_node(stage, "n1", OperationPriority.PROTECTIVE)
+    assert not is_granted(stage, backup)
+    stage.mark_down("n1")
+    run(stage)
+    assert not is_granted(stage, backup)
+    assert is_granted(stage, use_node(stage, "n2", OperationPriority.NORMAL))
+    boot(stage, "n1", "second")
+    assert run(stage, 1).phase is OperationPhase.RECOVERING
+    assert is_granted(stage, backup)
+
+
+def test_forced_cancel_abandons_only_a_lost_node_and_leaves_it_drained(stage: Stage) -> None:
+    start(stage, "n1", "n2")
+    run(stage)
+    with pytest.raises(CallError, match="may be shutting down"):
+        cancel(stage, force=True)
+    stage.mark_down("n1")
+    cancel(stage, force=True)
+    reboot = get_reboot(stage)
+    assert (reboot.phase, reboot.claims, ordered(stage)) == (OperationPhase.CANCELED, (), [])
+    assert "n1 stays drained" in reboot.warning
+    assert stage.node("n1").availability is Availability.DRAIN
 
 
 def test_waits_for_a_running_job(stage: Stage) -> None:
     stage.create(spec(mode=ServiceMode.GLOBAL_JOB))
     stage.run()
     start(stage, "n1")
-    assert run(stage).message.startswith("waiting for jobs until")
+    assert describe_status(run(stage)).startswith("waiting for jobs until")
 
 
 def test_removed_node_stops_the_reboot(stage: Stage) -> None:
     start(stage, "n1", "n2")
     run(stage)
     stage.store.commit(lambda tx: tx.remove(Node, "n1"))
-    assert run(stage).message == "n1 was removed from the cluster"
+    assert describe_status(run(stage)) == "n1 was removed from the cluster"
 
 
 @pytest.mark.parametrize(("reported", "blocked_s"), [("new", 30), ("old", 900)])

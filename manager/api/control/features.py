@@ -62,7 +62,7 @@ def _load_reboots() -> Sequence[Handler]:
     from skep.manager.operations.reboots import reads
     from skep.manager.operations.reboots.core import api
 
-    return api.reboot_nodes, api.cancel_reboot, reads.list_reboots, reads.plan_reboot
+    return api.reboot_nodes, reads.plan_reboot
 
 
 def _load_rebalancing() -> Sequence[Handler]:
@@ -129,9 +129,7 @@ def _declare(
 FEATURES: Mapping[str, FeatureMethod] = {
     **_declare(_load_operations, writes="CancelOperation", reads="ListOperations GetOperation"),
     **_declare(_load_moves, writes="MoveVolumes RemoveOldCopy", reads="PlanDrain"),
-    **_declare(
-        _load_reboots, writes="RebootNodes CancelReboot", reads="ListReboots", calls="PlanReboot"
-    ),
+    **_declare(_load_reboots, writes="RebootNodes", calls="PlanReboot"),
     **_declare(
         _load_rebalancing,
         writes="StartRebalance CancelRebalance SetAutoRebalance",

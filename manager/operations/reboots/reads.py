@@ -1,24 +1,15 @@
-"""The calls of the Control service that inspect reboots."""
+"""The method of the Control service that plans a reboot."""
 
 from __future__ import annotations
 
 from skep.domain.rows.reboots import (
     Interruption,
-    ListRebootsRequest,
-    ListRebootsResponse,
     PlanRebootRequest,
     PlanRebootResponse,
-    Reboot,
 )
 from skep.manager.cluster.context import ApiContext
 from skep.manager.operations.reboots.core.api import select_nodes
 from skep.manager.operations.reboots.core.checks import list_interruptions
-
-
-def list_reboots(context: ApiContext, request: ListRebootsRequest) -> ListRebootsResponse:
-    """Return the unfinished reboot and the most recent finished reboots."""
-    reboots = sorted(context.store.tables.all(Reboot), key=lambda row: row.created_at_ns)
-    return ListRebootsResponse(reboots=tuple(reboots))
 
 
 async def plan_reboot(context: ApiContext, request: PlanRebootRequest) -> PlanRebootResponse:

@@ -77,7 +77,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "GetRecovery ContinueRecovery ResumeCluster "
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes RemoveOldCopy PlanDrain "
-            "PlanReboot RebootNodes CancelReboot ListReboots "
+            "PlanReboot RebootNodes "
             "PlanRebalance StartRebalance CancelRebalance SetAutoRebalance GetRebalance "
             "AcceptDuplicate DismissDuplicate "
             "AddChannel TestChannel RemoveChannel GetNotifications "

@@ -387,8 +387,6 @@ class NodeRebootOptions(ClusterOptions):
     yes: bool
     detach: bool
     timeout_s: float | None
-    status: bool
-    cancel: bool
 
 
 def _add_reboot(node: Subparsers) -> None:
@@ -400,8 +398,6 @@ def _add_reboot(node: Subparsers) -> None:
     reboot.switch("-d --detach", "exit immediately instead of waiting")
     text = "how long a node may take to return, and then its services to recover (default: 15m)"
     reboot.value("--timeout", "DURATION", text, dest="timeout_s", type=seconds)
-    reboot.switch("--status", "follow the current reboot, or show the result of the last reboot")
-    reboot.switch("--cancel", "cancel the current reboot")
 
 
 class NodeRebalanceOptions(ClusterOptions):

@@ -7,6 +7,7 @@ import enum
 from skep.domain.base import Struct
 from skep.domain.rows.moves import Evacuation, VolumeMove
 from skep.domain.rows.objects import Object
+from skep.domain.rows.reboots import Reboot
 
 
 class OperationKind(enum.Enum):
@@ -128,6 +129,8 @@ class WaitReason(enum.Enum):
     UPDATE = "update"
     STORAGE = "storage"
     RETRY = "retry"
+    ELECTION = "election"
+    """A new leader does not know yet which managers respond."""
 
 
 class OperationWait(Struct, frozen=True, kw_only=True):
@@ -175,6 +178,7 @@ class Operation(Object, frozen=True, kw_only=True):
     # The state of each kind. Exactly one is set; see `OperationKind.state_field`.
     move: VolumeMove | None = None
     evacuation: Evacuation | None = None
+    reboot: Reboot | None = None
 
     @property
     def is_finished(self) -> bool:

@@ -5,21 +5,9 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct
-from skep.domain.rows.objects import Object
 
 DEFAULT_TIMEOUT_NS = 900 * SECOND_NS
 """Servers with a lot of memory take several minutes to boot."""
-
-
-class RebootPhase(enum.Enum):
-    """The step that a reboot has reached for its current node, or its outcome."""
-
-    WAITING = "waiting"
-    DRAINING = "draining"
-    REBOOTING = "rebooting"
-    RECOVERING = "recovering"
-    COMPLETED = "completed"
-    FAILED = "failed"
 
 
 class InterruptionKind(enum.Enum):
@@ -54,28 +42,19 @@ class AvailableTasks(Struct, frozen=True, kw_only=True):
     count: int
 
 
-class Reboot(Object, frozen=True, kw_only=True):
-    """A request to reboot nodes one at a time. At most one is unfinished."""
+class Reboot(Struct, frozen=True, kw_only=True):
+    """The state of an operation that reboots nodes one at a time. At most one is unfinished."""
 
     pending: tuple[RebootTarget, ...]
     """The remaining nodes, starting with the current node."""
     done: tuple[str, ...] = ()
     """The names of the nodes that have rebooted and recovered."""
-    phase: RebootPhase = RebootPhase.WAITING
-    phase_started_at_ns: int = 0
     timeout_ns: int = DEFAULT_TIMEOUT_NS
     """How long a node may take to return, and then how long its services may take to recover."""
-    message: str = ""
-    """What the reboot is waiting for, or why it failed."""
     services: tuple[AvailableTasks, ...] = ()
     """The services that must recover before the next node is drained."""
-    is_canceled: bool = False
-    """If set, the reboot ends after the current node."""
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the reboot has completed or failed."""
-        return self.phase in (RebootPhase.COMPLETED, RebootPhase.FAILED)
+    unsafe_at_ns: int = 0
+    """Since when it has been unsafe to reboot the current node, or 0."""
 
 
 class PlanRebootRequest(Struct, frozen=True, kw_only=True):
@@ -106,19 +85,3 @@ class RebootNodesRequest(Struct, frozen=True, kw_only=True):
     def name(self) -> str:
         """The request's subject in the audit log."""
         return "all nodes" if self.all else ", ".join(self.nodes)
-
-
-class CancelRebootRequest(Struct, frozen=True, kw_only=True):
-    """Cancels the unfinished reboot."""
-
-    request_id: str
-
-
-class ListRebootsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the unfinished reboot and the most recent finished reboots."""
-
-
-class ListRebootsResponse(Struct, frozen=True, kw_only=True):
-    """Reboots, oldest first."""
-
-    reboots: tuple[Reboot, ...] = ()

@@ -61,7 +61,7 @@ async def reboots(world: World) -> None:
         crash_leaders(cluster)
         names = [worker.name for worker in cluster.workers]
         reboot = await client.reboots.start(names, accept=await client.reboots.plan(names))
-        await client.reboots.wait(reboot.id)
+        await client.operations.wait(reboot.id)
         assert boots == dict.fromkeys(names, 1)
         assert {node.availability for node in await client.nodes.list()} == {Availability.ACTIVE}
 

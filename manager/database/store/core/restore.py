@@ -22,7 +22,6 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.rebalance import Rebalance, RebalanceRun
-from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
@@ -34,7 +33,7 @@ from skep.manager.database.store.core.tables import KINDS, View
 # These rows belong to the old cluster's machines and clients. Services get new tasks, and
 # the new cluster has its own CA.
 _NOT_RESTORED = (
-    *(StoragePool, Image, Reboot, Restore, Operation),
+    *(StoragePool, Image, Restore, Operation),
     *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, Recovery),
 )
 

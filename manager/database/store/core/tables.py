@@ -34,7 +34,6 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.rebalance import Rebalance
-from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -76,7 +75,6 @@ TABLES: Mapping[str, type[Object]] = {
     "notification_channel": NotificationChannel,
     "incident": Incident,
     "notification": Notification,
-    "reboot": Reboot,
     "rebalance": Rebalance,
 }
 """All tables by their on-disk name, in snapshot order."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.members import is_numbered
 from skep.domain.rows.objects import Service
-from skep.domain.rows.reboots import Reboot
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, RestartCondition, ServiceMode
 from skep.domain.storage import (
@@ -28,7 +28,7 @@ def has_replicas(service: Service) -> bool:
 
 def find_cluster_obstacle(view: View) -> str:
     """Return why no task may be moved now, or "" if tasks may be moved."""
-    is_rebooting = any(not reboot.is_finished for reboot in view.all(Reboot))
+    is_rebooting = any(row.reboot and not row.is_finished for row in view.all(Operation))
     return "a rolling reboot is in progress" if is_rebooting else ""
 
 

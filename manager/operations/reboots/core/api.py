@@ -1,30 +1,30 @@
-"""The mutations that start and cancel a rolling reboot."""
+"""The mutation that starts a rolling reboot."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.reboots import (
     DEFAULT_TIMEOUT_NS,
-    CancelRebootRequest,
     InterruptionKind,
     Reboot,
     RebootNodesRequest,
-    RebootPhase,
     RebootTarget,
 )
 from skep.errors import invalid_field
+from skep.explain.text import join_names, short_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.reboots.core import checks, steps
-from skep.manager.orchestration.upgrades import require_no_reboot, require_no_upgrade
+from skep.manager.operations.core.step import NewId, create, list_states
+from skep.manager.operations.reboots.core import checks
+from skep.manager.orchestration.upgrades import require_no_upgrade
 from skep.manager.workloads.resources.core.find import find
 
 MIN_TIMEOUT_NS, MAX_TIMEOUT_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
-FINISHED_LIMIT = 5
 # Checking a node reads all tasks. Further nodes are checked only when it is their turn.
 CHECKED_LIMIT = 10
 
@@ -38,7 +38,11 @@ def select_nodes(view: View, refs: Sequence[str], now_ns: int, *, is_all: bool) 
     """
     if is_all == bool(refs):
         raise invalid_field("nodes", "specify either the nodes to reboot or all nodes")
-    require_no_reboot(view)
+    for other, _ in list_states(view, Reboot):
+        raise failed_precondition(
+            f"the {other.title} is already in progress; follow it with 'skep operation wait "
+            f"{short_id(other.id)}'"
+        )
     require_no_upgrade(view, now_ns)
     nodes = sorted(view.all(Node), key=lambda node: (bool(node.control_address), node.name))
     if refs:
@@ -52,12 +56,7 @@ def select_nodes(view: View, refs: Sequence[str], now_ns: int, *, is_all: bool) 
     return nodes
 
 
-def find_active(view: View) -> Reboot | None:
-    """Return the unfinished reboot, if there is one."""
-    return next((reboot for reboot in view.all(Reboot) if not reboot.is_finished), None)
-
-
-def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: Callable[[], str]) -> Reboot:
+def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: NewId) -> Operation:
     """Start a rolling reboot.
 
     Raises:
@@ -73,8 +72,6 @@ def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: Callable[
         for item in checks.list_interruptions(tx, node, unreachable=()):
             if (item.node_id, item.kind) not in accepted:
                 raise failed_precondition(f"this interruption was not confirmed: {item.message}")
-    for old in sorted(tx.all(Reboot), key=lambda row: row.created_at_ns)[:-FINISHED_LIMIT]:
-        tx.remove(Reboot, old.id)
     targets = tuple(
         RebootTarget(
             id=node.id,
@@ -83,25 +80,10 @@ def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: Callable[
         )
         for node in nodes
     )
-    reboot = Reboot(
-        id=new_id(), pending=targets, phase_started_at_ns=tx.now_ns, timeout_ns=timeout_ns
+    operation = Operation(
+        id=new_id(),
+        kind=OperationKind.REBOOT,
+        subject="all nodes" if request.all else join_names([node.name for node in nodes]),
+        reboot=Reboot(pending=targets, timeout_ns=timeout_ns),
     )
-    tx.create(reboot)
-    return tx.get(Reboot, reboot.id) or reboot
-
-
-def cancel_reboot(tx: Transaction, request: CancelRebootRequest) -> Reboot:
-    """Cancel the reboot. A node that has been ordered to reboot is still waited for and restored.
-
-    Raises:
-        CallError: No reboot is in progress.
-    """
-    reboot = find_active(tx)
-    if reboot is None:
-        raise failed_precondition("no reboot is in progress")
-    reboot = replace(reboot, is_canceled=True)
-    if reboot.phase in (RebootPhase.WAITING, RebootPhase.DRAINING):
-        steps.fail(tx, reboot, "it was canceled")
-    else:
-        tx.update(reboot)
-    return tx.get(Reboot, reboot.id) or reboot
+    return create(tx, operation, new_id).operation

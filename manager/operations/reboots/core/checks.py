@@ -6,8 +6,6 @@ from collections.abc import Callable, Collection, Iterator
 
 from skep.domain.base import lookup
 from skep.domain.ingress import survives_drain
-from skep.domain.rows.backups import BackupSeries
-from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     REBOOT_ATTRIBUTE,
@@ -18,12 +16,9 @@ from skep.domain.rows.nodes import (
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.reboots import AvailableTasks, Interruption, InterruptionKind
-from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceMode
-from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
-from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.storage.core.pool import is_healed
 from skep.manager.workloads.resources.core.autolock import unlock_key
@@ -96,22 +91,12 @@ def _describe_services(view: View, node: Node) -> Iterator[str]:
         yield f"{node.name} is paused, so its stopped tasks do not restart there until it is active"
 
 
-def find_blocker(view: View, node: Node) -> str:
-    """Return the operation that must finish before a node may go down, or "" if there is none."""
-    for _, move in list_states(view, VolumeMove):
-        if node.id in (move.source_id, move.target_id):
-            return f"the move of {join_names(move.names)}"
-    # Any node may read a shared volume or store a repository.
-    if any(not restore.is_finished for restore in view.all(Restore)):
-        return "a restore"
-    for series in view.all(BackupSeries):
-        if series.run is not None:
-            return f"the backup of {series.title}"
+def is_storage_behind(view: View, node: Node) -> bool:
+    """Return whether a node stores shared volumes, and their copies are not in sync."""
     pool = view.get(StoragePool, POOL_ID)
-    is_brick = pool is not None and any(brick.node_id == node.id for brick in pool.bricks)
-    if pool and is_brick and not is_healed(pool, {row.id: row for row in view.all(Node)}):
-        return "all copies of the shared storage to be in sync (skep storage status)"
-    return ""
+    if pool is None or not any(brick.node_id == node.id for brick in pool.bricks):
+        return False
+    return not is_healed(pool, {row.id: row for row in view.all(Node)})
 
 
 def count_available(view: View, node: Node) -> tuple[AvailableTasks, ...]:

@@ -1,20 +1,20 @@
 """The state machine of a rolling reboot.
 
-Each node goes through WAITING, DRAINING, REBOOTING and RECOVERING. Every step is one transaction,
+Each node goes through QUEUED, DRAINING, REBOOTING and RECOVERING. Every step is one transaction,
 so any leader can continue, including one that has just been rebooted itself. The order to reboot
 names the node's current boot ID, so it can be delivered any number of times, and a node counts as
 rebooted only once it reports another boot ID.
 
 An order is valid for one session. Registering suspends it until the checks have passed again. The
 phase remains REBOOTING, because the node may have received the order and be shutting down.
+
+Until the order, every wait is preemptible. From the order until the node returns, none is, so
+nothing starts on a node that is about to go down.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from typing import NamedTuple
-
-from skep.domain.base import SECOND_NS, NodeId, lookup, replace
+from skep.domain.base import SECOND_NS, lookup, replace
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     REBOOT_ERROR_ATTRIBUTE,
@@ -23,174 +23,191 @@ from skep.domain.rows.nodes import (
     NodeReboot,
 )
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.pool import POOL_ID, StoragePool
-from skep.domain.rows.reboots import InterruptionKind, Reboot, RebootPhase
+from skep.domain.rows.reboots import InterruptionKind, Reboot
 from skep.explain.drains import jobs_text
+from skep.explain.operations import describe_wait
 from skep.explain.text import format_duration, join_names, printable
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims, rolling
+from skep.manager.operations.core.step import Step
 from skep.manager.operations.reboots.core import checks
 from skep.manager.workloads.nodes.core.nodes import with_availability
-from skep.manager.workloads.resources.core.autolock import unlock_key
 from skep.manager.workloads.resources.core.drains import list_remaining_tasks
 
 ERROR_LIMIT = 300
 # A replacement may briefly have no node while other tasks release their resources.
 UNSCHEDULABLE_NS = 30 * SECOND_NS
-# Raft assumes that all peers are reachable for `leader_fallback_s` (one second) after an election.
-NEW_LEADER_NS = 3 * SECOND_NS
 
 
-class LeaderFacts(NamedTuple):
-    """What the leader knows in addition to the database."""
-
-    node_id: NodeId | None
-    unreachable: Collection[str]
-    """The node IDs of the managers that do not respond."""
-    leading_ns: int
-    """How long this manager has led. Nodes cannot return while there is no leader."""
-    is_reported: Callable[[Task], bool]
-    """Returns whether a task's status is from its node's current session."""
-
-
-def advance(tx: Transaction, reboot: Reboot, facts: LeaderFacts) -> None:
-    """Take the next step of an unfinished reboot, if one is due."""
-    target = reboot.pending[0]
-    node = tx.get(Node, target.id)
+def advance(step: Step[Reboot]) -> None:
+    """Take the next step, if one is due."""
+    target = step.state.pending[0]
+    node = step.tx.get(Node, target.id)
     if node is None:
-        fail(tx, reboot, f"{target.name} was removed from the cluster")
+        fail(step, f"{target.name} was removed from the cluster")
     else:
-        _STEPS[reboot.phase](tx, reboot, node, facts)
+        _STEPS[step.phase](step, node)
 
 
-def fail(tx: Transaction, reboot: Reboot, reason: str, *, keep_drained: bool = False) -> None:
+def fail(step: Step[Reboot], reason: str, *, keep_drained: bool = False) -> None:
     """End a reboot, withdraw its order, and restore the node's availability by default."""
-    node = tx.get(Node, reboot.pending[0].id)
+    node, warning = step.tx.get(Node, step.state.pending[0].id), ""
     if node is not None and node.reboot is not None:
         if keep_drained and node.availability is not node.reboot.availability:
-            reason += (
-                f"; it stays drained until you run: skep node update {node.name} --availability "
-                f"{node.reboot.availability.value}"
+            warning = (
+                f"{node.name} stays drained until you run: skep node update {node.name} "
+                f"--availability {node.reboot.availability.value}"
             )
-            tx.update(replace(node, reboot=None))
+            step.tx.update(replace(node, reboot=None))
         else:
-            _release(tx, node)
-    _enter(tx, reboot, RebootPhase.FAILED, reason)
+            _release(step.tx, node)
+    if step.state.done:
+        reason += f" (not completed: {join_names([row.name for row in step.state.pending])})"
+    step.finish(reason, warning)
 
 
-def _start_drain(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
-    if node.id == facts.node_id and len(reboot.pending) > 1:
+def cancel(step: Step[Reboot], force: bool) -> None:
+    """Skip the remaining nodes. Unless forced, wait for a node that has been ordered to reboot.
+
+    Raises:
+        CallError: `force` is set, but the node is still up and may be about to go down.
+    """
+    node = step.tx.get(Node, step.state.pending[0].id)
+    is_ordered = step.phase is OperationPhase.REBOOTING
+    if force and is_ordered and node is not None and node.is_responsive:
+        raise failed_precondition(
+            f"{node.name} has been ordered to reboot and may be shutting down; cancel without "
+            "--force to skip the remaining nodes"
+        )
+    if force or step.phase in (OperationPhase.QUEUED, OperationPhase.DRAINING):
+        fail(step, f"it was canceled by {step.operation.canceled_by}", keep_drained=is_ordered)
+
+
+def _start_drain(step: Step[Reboot], node: Node) -> None:
+    tx, pending = step.tx, step.state.pending
+    if node.id == step.leader.node_id and len(pending) > 1:
         # Rebooting the leader last usually takes only one election.
-        tx.update(replace(reboot, pending=(*reboot.pending[1:], reboot.pending[0])))
-    elif _is_clear(tx, reboot, node, facts):
-        may_stop = InterruptionKind.SERVICES in reboot.pending[0].accepted
-        state = NodeReboot(id=reboot.id, availability=node.availability, may_stop_tasks=may_stop)
-        services = checks.count_available(tx, node)
+        step.update(pending=(*pending[1:], pending[0]), unsafe_at_ns=0)
+    elif rolling.claim_node(step, node.id) and _is_clear(step, node):
+        may_stop = InterruptionKind.SERVICES in pending[0].accepted
+        state = NodeReboot(id=step.id, availability=node.availability, may_stop_tasks=may_stop)
+        step.update(services=checks.count_available(tx, node))
         tx.update(replace(with_availability(node, Availability.DRAIN, tx.now_ns), reboot=state))
-        _enter(tx, replace(reboot, services=services), RebootPhase.DRAINING)
+        step.enter(OperationPhase.DRAINING)
 
 
-def _order_reboot(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
+def _order_reboot(step: Step[Reboot], node: Node) -> None:
     if node.reboot is None or node.availability is not Availability.DRAIN:
-        fail(tx, reboot, f"the availability of {node.name} was changed during its drain")
+        fail(step, f"the availability of {node.name} was changed during its drain")
         return
+    tx = step.tx
     remaining = list_remaining_tasks(tx, node) if node.is_responsive else []
     if not node.reboot.may_stop_tasks and (stuck := _find_unschedulable(tx, remaining)):
-        fail(tx, reboot, f"{stuck.name} cannot run elsewhere: {stuck.status.error}")
+        fail(step, f"{stuck.name} cannot run elsewhere: {stuck.status.error}")
     elif remaining:
         # The orchestrator bounds this wait, unless a disruption budget requires it.
-        _wait(tx, reboot, _describe_drain(tx, node, remaining))
-    elif _is_clear(tx, reboot, node, facts):
+        step.update(unsafe_at_ns=0)
+        step.wait(replace(_find_drain_wait(tx, node, remaining), is_preemptible=True))
+    elif _is_clear(step, node):
         boot_id = lookup(node.description.attributes, BOOT_ATTRIBUTE) or ""
         tx.update(replace(node, reboot=replace(node.reboot, boot_id=boot_id)))
-        _enter(tx, reboot, RebootPhase.REBOOTING)
+        step.enter(OperationPhase.REBOOTING)
 
 
-def _await_return(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
-    assert node.reboot is not None, reboot
-    attributes, limit = node.description.attributes, format_duration(reboot.timeout_ns)
+def _await_return(step: Step[Reboot], node: Node) -> None:
+    assert node.reboot is not None, step.id
+    attributes, timeout_ns = node.description.attributes, step.state.timeout_ns
     failed_id, _, error = (lookup(attributes, REBOOT_ERROR_ATTRIBUTE) or "").partition(": ")
     has_rebooted = lookup(attributes, BOOT_ATTRIBUTE) not in (None, node.reboot.boot_id)
+    is_suspended = node.reboot.is_suspended and node.is_responsive
+    obstacle = (_find_objection(step, node) or _find_blocker(step, node)) if is_suspended else None
     if has_rebooted and node.is_responsive:
-        _release(tx, node)
-        _recheck_storage(tx, node)
-        _enter(tx, reboot, RebootPhase.RECOVERING)
-    elif failed_id == reboot.id:
-        fail(tx, reboot, f"{node.name} failed to reboot: {printable(error[:ERROR_LIMIT])}")
-    elif _is_overdue(tx, reboot, facts):
+        _release(step.tx, node)
+        _recheck_storage(step.tx, node)
+        step.claim([claims.on_maintenance(exclusive=True)])
+        step.enter(OperationPhase.RECOVERING)
+    elif failed_id == step.id:
+        fail(step, f"{node.name} failed to reboot: {printable(error[:ERROR_LIMIT])}")
+    elif rolling.is_overdue(step, timeout_ns):
         outcome = "reboot" if node.is_responsive else "return"
-        cause = f" ({reboot.message})" if reboot.message else ""
-        fail(tx, reboot, f"{node.name} did not {outcome} within {limit}{cause}", keep_drained=True)
-    elif node.reboot.is_suspended and node.is_responsive:
-        _repeat_order(tx, reboot, node, facts)
-
-
-def _repeat_order(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
-    """Resume a suspended order if the node may still go down. The timeout keeps running."""
-    assert node.reboot is not None, reboot
-    problem = _find_objection(tx, reboot, node, facts) or _describe_blocker(tx, node, facts)
-    _wait(tx, reboot, problem)
-    if not problem:
-        tx.update(replace(node, reboot=replace(node.reboot, is_suspended=False)))
-
-
-def _await_recovery(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> None:
-    problem = _describe_recovery(tx, reboot, node, facts)
-    if problem and _is_overdue(tx, reboot, facts):
-        limit = format_duration(reboot.timeout_ns)
-        fail(tx, reboot, f"{node.name} has rebooted, but after {limit}, {problem}")
-    elif problem:
-        _wait(tx, reboot, problem)
+        cause = f" ({obstacle.detail or describe_wait(obstacle)})" if obstacle else ""
+        reason = f"{node.name} did not {outcome} within {format_duration(timeout_ns)}{cause}"
+        fail(step, reason, keep_drained=True)
     else:
-        reboot = replace(
-            reboot, pending=reboot.pending[1:], done=(*reboot.done, node.name), services=()
-        )
-        if not reboot.pending:
-            _enter(tx, reboot, RebootPhase.COMPLETED)
-        elif reboot.is_canceled:
-            fail(tx, reboot, "it was canceled")
+        step.wait(obstacle or OperationWait(reason=WaitReason.NODE, subject=node.name))
+        if is_suspended and obstacle is None:
+            step.tx.update(replace(node, reboot=replace(node.reboot, is_suspended=False)))
+
+
+def _await_recovery(step: Step[Reboot], node: Node) -> None:
+    reboot, wait = step.state, _find_recovery_wait(step, node)
+    if wait and rolling.is_overdue(step, reboot.timeout_ns):
+        limit = format_duration(reboot.timeout_ns)
+        fail(step, f"{node.name} has rebooted, but after {limit}, {wait.detail}")
+    elif wait:
+        step.wait(replace(wait, is_preemptible=True))
+    else:
+        step.update(pending=reboot.pending[1:], done=(*reboot.done, node.name), services=())
+        if not step.state.pending:
+            step.finish()
+        elif step.operation.canceled_by:
+            fail(step, f"it was canceled by {step.operation.canceled_by}")
         else:
-            _enter(tx, reboot, RebootPhase.WAITING)
+            step.claim(())
+            step.enter(OperationPhase.QUEUED)
+            advance(step)
 
 
 _STEPS = {
-    RebootPhase.WAITING: _start_drain,
-    RebootPhase.DRAINING: _order_reboot,
-    RebootPhase.REBOOTING: _await_return,
-    RebootPhase.RECOVERING: _await_recovery,
+    OperationPhase.QUEUED: _start_drain,
+    OperationPhase.DRAINING: _order_reboot,
+    OperationPhase.REBOOTING: _await_return,
+    OperationPhase.RECOVERING: _await_recovery,
 }
+PHASES = tuple(_STEPS)
 
 
-def _is_clear(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> bool:
+def _is_clear(step: Step[Reboot], node: Node) -> bool:
     """Return whether a node may go down now. If not, record why, or fail after the timeout."""
-    if problem := _find_objection(tx, reboot, node, facts):
-        if reboot.message != problem:
-            # The timeout does not include the time spent on a drain or on other operations.
-            tx.update(replace(reboot, message=problem, phase_started_at_ns=tx.now_ns))
-        elif _is_overdue(tx, reboot, facts):
-            fail(tx, reboot, problem)
-        return False
-    if blocker := _describe_blocker(tx, node, facts):
-        _wait(tx, reboot, blocker)
-    return not blocker
+    objection, reboot = _find_objection(step, node), step.state
+    # The timeout does not include the time spent on a drain or on other operations before.
+    step.update(unsafe_at_ns=(reboot.unsafe_at_ns or step.tx.now_ns) if objection else 0)
+    wait = objection or _find_blocker(step, node)
+    if objection and rolling.is_overdue(step, reboot.timeout_ns, step.state.unsafe_at_ns):
+        fail(step, objection.detail)
+    elif wait:
+        step.wait(replace(wait, is_preemptible=True))
+    return wait is None
 
 
-def _describe_blocker(tx: Transaction, node: Node, facts: LeaderFacts) -> str:
-    if node.control_address and facts.leading_ns < NEW_LEADER_NS:
-        return "waiting for the new leader to contact the other managers"
-    blocker = checks.find_blocker(tx, node)
-    return f"waiting for {blocker}" if blocker else ""
+def _find_blocker(step: Step[Reboot], node: Node) -> OperationWait | None:
+    """Return a condition that needs no timeout, because it resolves itself."""
+    if checks.is_storage_behind(step.tx, node):
+        detail = "waiting for all copies of the shared storage to be in sync (skep storage status)"
+        return OperationWait(reason=WaitReason.STORAGE, detail=detail)
+    return rolling.find_election_wait(step, node)
 
 
-def _find_objection(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> str:
+def _find_objection(step: Step[Reboot], node: Node) -> OperationWait | None:
     """Return a problem with the node, or an interruption that has not been accepted."""
     if not node.is_responsive:
-        return f"{node.name} is not connected"
+        return _wait_for_connection(node)
     if reason := checks.why_unsupported(node):
-        return f"{node.name} cannot be rebooted: {reason}"
-    for interruption in checks.list_interruptions(tx, node, facts.unreachable):
-        if interruption.kind not in reboot.pending[0].accepted:
-            return f"this interruption was not confirmed: {interruption.message}"
-    return ""
+        detail = f"{node.name} cannot be rebooted: {reason}"
+        return OperationWait(reason=WaitReason.RETRY, subject=node.name, detail=detail)
+    for interruption in checks.list_interruptions(step.tx, node, step.leader.unreachable):
+        if interruption.kind not in step.state.pending[0].accepted:
+            detail = f"this interruption was not confirmed: {interruption.message}"
+            return OperationWait(reason=WaitReason.RETRY, subject=node.name, detail=detail)
+    return None
+
+
+def _wait_for_connection(node: Node) -> OperationWait:
+    detail = f"{node.name} is not connected"
+    return OperationWait(reason=WaitReason.NODE, subject=node.name, detail=detail)
 
 
 def _find_unschedulable(tx: Transaction, remaining: list[Task]) -> Task | None:
@@ -205,27 +222,36 @@ def _find_unschedulable(tx: Transaction, remaining: list[Task]) -> Task | None:
     return None
 
 
-def _describe_drain(tx: Transaction, node: Node, remaining: list[Task]) -> str:
-    services = (tx.get(Service, task.service_id) for task in remaining if task.is_wanted)
-    budget_wait = next((row.budget_wait for row in services if row and row.budget_wait), "")
-    names = join_names(sorted({task.name for task in remaining}))
-    return budget_wait or jobs_text(node, remaining) or f"waiting for tasks to stop: {names}"
+def _find_drain_wait(tx: Transaction, node: Node, remaining: list[Task]) -> OperationWait:
+    for service in (tx.get(Service, task.service_id) for task in remaining if task.is_wanted):
+        if service is not None and service.budget_wait:
+            detail = service.budget_wait
+            return OperationWait(reason=WaitReason.BUDGET, subject=service.name, detail=detail)
+    names, jobs = join_names(sorted({task.name for task in remaining})), jobs_text(node, remaining)
+    reason = WaitReason.RUN if jobs else WaitReason.TASK_EXIT
+    return OperationWait(reason=reason, subject=names, detail=jobs)
 
 
-def _describe_recovery(tx: Transaction, reboot: Reboot, node: Node, facts: LeaderFacts) -> str:
-    """Return what has not recovered from a node's reboot yet, or "" if everything has."""
+def _find_recovery_wait(step: Step[Reboot], node: Node) -> OperationWait | None:
+    """Return what has not recovered from a node's reboot yet, if anything."""
     if not node.is_responsive:
-        return "it is not connected"
-    if node.id in facts.unreachable:
-        hint = "; run 'skep unlock' on it" if unlock_key(tx).unlock_key else ""
-        return f"its manager is unreachable{hint}"
+        return _wait_for_connection(node)
+    if node.id in step.leader.unreachable:
+        return rolling.wait_for_manager(step, node)
+
+    def is_reported(task: Task) -> bool:
+        return step.leader.silent_ns(task) is not None
+
     names = [
         service.name
-        for before in reboot.services
-        if not checks.has_recovered(tx, node, before, facts.is_reported)
-        and (service := tx.get(Service, before.service_id))
+        for before in step.state.services
+        if not checks.has_recovered(step.tx, node, before, is_reported)
+        and (service := step.tx.get(Service, before.service_id))
     ]
-    return f"these services have not recovered: {join_names(names)}" if names else ""
+    if not names:
+        return None
+    detail = f"these services have not recovered: {join_names(names)}"
+    return OperationWait(reason=WaitReason.TASK_HEALTH, subject=join_names(names), detail=detail)
 
 
 def _recheck_storage(tx: Transaction, node: Node) -> None:
@@ -238,16 +264,3 @@ def _recheck_storage(tx: Transaction, node: Node) -> None:
 def _release(tx: Transaction, node: Node) -> None:
     assert node.reboot is not None, node.id
     tx.update(replace(with_availability(node, node.reboot.availability, tx.now_ns), reboot=None))
-
-
-def _is_overdue(tx: Transaction, reboot: Reboot, facts: LeaderFacts) -> bool:
-    return min(tx.now_ns - reboot.phase_started_at_ns, facts.leading_ns) >= reboot.timeout_ns
-
-
-def _wait(tx: Transaction, reboot: Reboot, message: str) -> None:
-    if reboot.message != message:
-        tx.update(replace(reboot, message=message))
-
-
-def _enter(tx: Transaction, reboot: Reboot, phase: RebootPhase, message: str = "") -> None:
-    tx.update(replace(reboot, phase=phase, phase_started_at_ns=tx.now_ns, message=message))

@@ -39,7 +39,8 @@ from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
-from skep.domain.rows.reboots import Reboot, RebootNodesRequest, RebootTarget
+from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.reboots import Reboot, RebootNodesRequest
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.leader.client import LeaderClient
@@ -394,7 +395,9 @@ def test_failed_upgrade_reports_reason(
 @pytest.mark.parametrize("address", [M1, M2])
 def test_upgrade_is_rejected_during_a_reboot(address: str) -> None:
     async def body(harness: Harness) -> None:
-        reboot = Reboot(id="r", pending=(RebootTarget(id=NodeId("w2"), name="w2"),))
+        reboot = Operation(
+            id="r", kind=OperationKind.REBOOT, subject="w2", reboot=Reboot(pending=())
+        )
         await harness.execs[0].store.update(lambda tx: tx.create(reboot))
         async with connect([address], env=harness.env) as cluster:
             with pytest.raises(FailedPrecondition, match="a reboot of w2 is in progress"):
