@@ -325,10 +325,10 @@ def test_sandbox_has_no_listeners_and_tunnel_has_only_wireguard(
 
 
 @pytest.mark.parametrize("location", ["sandbox", "node"])
-def test_encrypted_device_with_wrong_underlay_is_replaced(pair: NodePair) -> None:
+def test_encrypted_device_with_wrong_underlay_is_replaced(pair: NodePair, location: str) -> None:
     eventually(pair.can_ping)
     node, name = pair.nodes[0], interface_name(VXLAN, "secret")
-    underlay = node.lab.path("n1")
+    underlay = node.config.sandbox if location == "sandbox" else node.lab.path("n1")
     wrong = Vxlan(5001, "10.255.0.2", 4789, 1375, is_encrypted=True)
     in_sandbox(pair, "ip", "link", "delete", name)
     with netns.open_namespace(node.config.sandbox) as fd:
