@@ -22,6 +22,10 @@ def load_driver(kind: OperationKind) -> Driver[Any] | None:
             from skep.manager.operations.reboots.driver import REBOOT
 
             return REBOOT
+        case OperationKind.BACKUP:
+            from skep.manager.operations.backups.driver import BACKUP
+
+            return BACKUP
     return None
 
 

@@ -121,9 +121,6 @@ def _create_recovery_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[A
 
 def _create_backup_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.operations.backups.actor import BackupScheduler
-    from skep.manager.operations.backups.adapters.backend import ResticBackend
-    from skep.manager.operations.backups.context import BackupContext
+    from skep.manager.operations.backups.adapters.backend import create_context
 
-    backend, node_id = ResticBackend(execs), execs.leader.node_id
-    context = BackupContext(execs.env, execs.store, term, backend, execs.cluster_id, node_id)
-    return BackupScheduler(context, keys)
+    return BackupScheduler(create_context(execs, term), keys)

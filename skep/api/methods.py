@@ -183,7 +183,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "GetRebalance": Method(rebalance.GetRebalanceRequest, rebalance.Rebalance),
         "RenewVolume": Method(files.RenewVolumeRequest, files.VolumeView),
         "ListBackups": Method(catalog.ListBackupsRequest, catalog.ListBackupsResponse),
-        "RunBackup": Method(catalog.RunBackupRequest, catalog.RunBackupResponse),
+        "RunBackup": Method(catalog.RunBackupRequest, operations.ListOperationsResponse),
         "RemoveBackup": Method(control.RemoveRequest, control.RemoveResponse),
         "EnableStorage": Method(pool.EnableStorageRequest, pool.StorageView),
         "GetStorage": Method(pool.GetStorageRequest, pool.StorageView),

@@ -442,7 +442,6 @@ class Backups(Blocking[backups.Backups]):
 
     list = blocking(backups.Backups.list)
     start = blocking(backups.Backups.start)
-    wait = blocking(backups.Backups.wait)
     remove = blocking(backups.Backups.remove)
 
 

@@ -22,7 +22,7 @@ def describe_backup(backup: Backup) -> str:
 def describe_series(series: BackupSeries, health: BackupHealth) -> str:
     """Return the state of a series, such as "overdue", or "ok"."""
     states = (
-        ("running", series.run is not None),
+        ("running", health.is_running),
         ("damaged", health.is_corrupt),
         ("failed", health.is_failed),
         ("overdue", health.is_overdue),

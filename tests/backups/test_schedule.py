@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from skep.client import FailedPrecondition
-from skep.domain.messages.catalog import RunBackupResponse
 from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.operations import Operation
 from tests.backups.conftest import MakeCluster
 from tests.pages import text
 from tests.pages.scenes import get_page_path
@@ -97,10 +97,16 @@ class Shop:
         stored = {path.name for path in self.list_files("snapshots")}
         assert stored == {backup.snapshot_id for backup in backups}
 
-    def start_endless_backup(self) -> tuple[RunBackupResponse, Path]:
-        """Return the request once restic is running, and the file that keeps it busy."""
+    def wait(self, operation: Operation) -> Backup:
+        run = self.cluster.sdk.operations.wait(operation.id, timeout_s=WITHIN_S).backup
+        assert run is not None
+        backups = self.cluster.sdk.backups.list().backups
+        return next(backup for backup in backups if backup.id == run.backup_id)
+
+    def start_endless_backup(self) -> tuple[Operation, Path]:
+        """Return the operation once restic is running, and the file that keeps it busy."""
         self.shell(f"truncate -s {ENDLESS_BYTES} endless")
-        started = self.cluster.sdk.backups.start(self.volume)
+        (started,) = self.cluster.sdk.backups.start(self.volume)
         eventually(lambda: self.list_files("locks"), WITHIN_S, "restic's lock")
         return started, next(self.cluster.home.rglob(f"{self.volume}/endless"))
 
@@ -209,7 +215,7 @@ def test_retention_frees_a_full_destination(
 
 def test_volumes_of_a_service_are_saved_during_one_stop(shop: Shop) -> None:
     shop.deploy(volumes="data wal index", stop=True, **HOOKS)
-    backups = shop.cluster.sdk.backups.wait(shop.cluster.sdk.backups.start(shop.name))
+    backups = [shop.wait(operation) for operation in shop.cluster.sdk.backups.start(shop.name)]
     assert [backup.is_possibly_inconsistent for backup in backups] == [False] * 3
     assert shop.shell("cat hooks").split() == ["before", "after"]
     assert len(shop.cluster.tasks(shop.service)) == 2
@@ -221,7 +227,7 @@ def test_killed_agent_fails_the_backup_and_the_service_restarts(shop: Shop) -> N
     started, endless = shop.start_endless_backup()
     shop.cluster.kill(node)
     with pytest.raises(FailedPrecondition, match=node):
-        shop.cluster.sdk.backups.wait(started)
+        shop.wait(started)
     endless.unlink()
     shop.cluster.start(node)
     assert shop.shell("cat orders") == "order\n"
@@ -237,7 +243,7 @@ def test_backup_finishes_after_a_leader_change(make_cluster: MakeCluster, s3: S3
     shop.cluster.kill(shop.cluster.leader())
     endless.unlink()
     eventually(shop.cluster.has_leader, WITHIN_S)
-    (backup,) = shop.cluster.sdk.backups.wait(started)
+    backup = shop.wait(started)
     assert not backup.is_possibly_inconsistent
     assert shop.shell("cat hooks").split() == ["before", "after"] * 2
     shop.assert_only(backup)

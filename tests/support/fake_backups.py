@@ -8,15 +8,25 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
+from skep.client import Cluster
 from skep.domain.base import NodeId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.backups import Backup, RepositoryLocation
+from skep.domain.rows.operations import Operation
 from skep.manager.operations.backups.context import SavedSnapshot
 from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.sources import RunningTask
 
 STEP_S = 0.5
+
+
+async def wait_for_backup(client: Cluster, operation: Operation) -> Backup:
+    """Wait for a backup operation, and return its entry in the catalog."""
+    run = (await client.operations.wait(operation.id)).backup
+    assert run is not None
+    (backup,) = (row for row in (await client.backups.list()).backups if row.id == run.backup_id)
+    return backup
 
 
 @dataclass

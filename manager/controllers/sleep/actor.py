@@ -7,8 +7,8 @@ from collections.abc import Hashable
 
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.messages.managers import NetproxyProgress
-from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.stacks import Stack
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.controllers.sleep.core import steps
@@ -33,7 +33,7 @@ WAKE_CHECKS_PER_S = 5
 class SleepController(Reconciler):
     """Reconciles each service that can sleep with the netproxies' reports."""
 
-    kinds = frozenset((BackupSeries, Service, Stack, Task))
+    kinds = frozenset((Operation, Service, Stack, Task))
     max_concurrent_keys = 16
 
     def __init__(self, execs: ExecProxy, keys: Mailbox[Hashable], term: int) -> None:
@@ -61,8 +61,8 @@ class SleepController(Reconciler):
         match row := change.row:
             case Service():
                 return (row.id,) if _is_managed(row) else ()
-            case BackupSeries() if row.run is not None:
-                names = [row.run.awake_service]
+            case Operation() if row.backup is not None:
+                names = [row.backup.awake_service]
             case Stack():
                 names = [item.on for item in row.spec.dependencies]
             case Task() if needs_dependencies(row):

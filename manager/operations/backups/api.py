@@ -9,25 +9,27 @@ from skep.domain.messages.catalog import (
     ListBackupsRequest,
     ListBackupsResponse,
     RunBackupRequest,
-    RunBackupResponse,
 )
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
-from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupSeries, UncoveredData
+from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupRun, BackupSeries, UncoveredData
 from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.operations import ListOperationsResponse, Operation
 from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError, Code
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.pauses import with_pauses
+from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core import catalog
+from skep.manager.operations.backups.core import catalog, queue, runs
 from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.sources import list_foreign_tasks
 from skep.manager.operations.backups.core.stores import why_unavailable
+from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.permissions import (
@@ -45,7 +47,7 @@ async def list_backups(context: ApiContext, request: ListBackupsRequest) -> List
     coverage, owners = Coverage(view), Owners(view)
     gaps: list[UncoveredData] = []
     rows: list[Volume | Service] = [*view.all(Volume), *view.all(Service)]
-    async for row in with_pauses(context.env, () if request.status_only else rows):
+    async for row in with_pauses(context.env, rows):
         gaps += (gap for gap in coverage.find_gaps(row) if user is None or user.covers(gap.stack))
     series = {
         row.id: _redact(row, user)
@@ -54,10 +56,9 @@ async def list_backups(context: ApiContext, request: ListBackupsRequest) -> List
         and _is_visible(owners.stack_of(row), user)
     }
     health = [row for row in list_health(view, context.store.wall_ns) if row.series_id in series]
-    backups = () if request.status_only else view.all(Backup)
     visible = (
         replace(backup, unavailable_reason=why_unavailable(view, backup.repository))
-        for backup in backups
+        for backup in view.all(Backup)
         if backup.series_id in series
     )
     selected = (gap for gap in gaps if ref in ("", gap.name, gap.stack, gap.service))
@@ -83,8 +84,11 @@ def _redact(series: BackupSeries, user: User | None) -> BackupSeries:
 
 def run_backup(
     tx: Transaction, request: RunBackupRequest, new_id: Callable[[], str]
-) -> RunBackupResponse:
-    """Request a backup of a volume, a service's or stack's volumes, or everything.
+) -> ListOperationsResponse:
+    """Start the backups of a volume, a service's or stack's volumes, or everything.
+
+    Returns:
+        One operation for each copy of a volume, and the cluster's backup last.
 
     Raises:
         CallError: Nothing matches the request, or backups are paused.
@@ -107,11 +111,24 @@ def run_backup(
             f"{request.ref or 'the cluster'} has nothing to back up: only volumes that a service "
             "outside a preview uses can be backed up; see 'skep backup status'"
         )
-    for series_id in series_ids:
-        series = catalog.get_series(tx, series_id)
-        checked_at_ns = 0 if request.check else series.checked_at_ns
-        tx.update(replace(series, requested_at_ns=tx.now_ns, checked_at_ns=checked_at_ns))
-    return RunBackupResponse(series_ids=tuple(series_ids), requested_at_ns=tx.now_ns)
+    operations = (_request(tx, series_id, request, new_id) for series_id in series_ids)
+    return ListOperationsResponse(operations=tuple(operations))
+
+
+def _request(
+    tx: Transaction, series_id: str, request: RunBackupRequest, new_id: Callable[[], str]
+) -> Operation:
+    """Create a backup, or take over one that has not started and would save the same data."""
+    queued = [row for row in queue.list_runs(tx, series_id) if not queue.is_running(row)]
+    step: Step[BackupRun] = (
+        Step(tx, queued[0].id, new_id)
+        if queued
+        else runs.enqueue(tx, catalog.get_series(tx, series_id), new_id)
+    )
+    if not step.state.requested_at_ns:
+        step.write(author=author_of(tx))
+    step.update(requested_at_ns=tx.now_ns, check=request.check or step.state.check)
+    return step.operation
 
 
 def _check_copy(view: View, user: User, copy: VolumeCopy) -> None:

@@ -1,157 +1,115 @@
-"""Saves one copy of a volume: lock, `before`, stop, save, restart, `after`, unlock."""
+"""Makes one copy of a volume consistent while it is read: `before`, stop, restart, `after`."""
 
 from __future__ import annotations
 
-import contextlib
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Any, TypeVar
 
-from skep.domain.base import SECOND_NS, NodeId, replace
-from skep.domain.messages.backups import BackupJob
-from skep.domain.rows.backups import BackupKind, BackupSeries, RepositoryLocation
+from skep.domain.base import NodeId
+from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
-from skep.manager.operations.backups.context import POLL_S, BackupContext, SavedSnapshot
-from skep.manager.operations.backups.core import catalog, runs, sources
+from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
+from skep.manager.operations.backups.context import POLL_S, BackupContext
+from skep.manager.operations.backups.core import sources, steps
 from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed
-from skep.manager.operations.backups.core.series import find_copy
 from skep.manager.operations.backups.core.sources import NotReady, RunningTask
+from skep.manager.operations.core.step import Step, list_states
+from skep.manager.operations.driver import Job
 from skep.manager.workloads.resources.core import holds
 
-# Long enough for a node to reconnect, or for another member to rejoin after its backup.
-READY_LIMIT_S = 120.0
+T = TypeVar("T")
+
 STOP_LIMIT_S = 900.0
 HOOK_LIMIT_S = 900.0
 RESTART_LIMIT_S = 300.0
 
 
-class Captured(NamedTuple):
-    """A new snapshot, and how it was made."""
-
-    snapshot: SavedSnapshot
-    kind: BackupKind
-    taken_at_ns: int
-    is_possibly_inconsistent: bool = False
-
-
 @dataclass(frozen=True)
 class VolumeCapture:
-    """The steps of a run that involve the volume. They raise BackupFailed or CallError."""
+    """The steps of a job that involve a volume's services. They raise BackupFailed or CallError."""
 
     context: BackupContext
-    series_id: str
-    run_id: str
+    job: Job[BackupRun]
+    find_copy: Callable[[], VolumeCopy | None]
 
-    async def lock(self) -> NodeId:
-        """Wait until the copy can be saved, lock its volume, and return the node that saves it."""
-        copy, _, _ = await self.context.wait_for(self._plan, READY_LIMIT_S + await self._wake())
-        volume_id = copy.volume.id
-        await self.context.commit(
-            lambda tx: holds.lock_volume(tx, volume_id, self.run_id, "backed up")
-        )
-        return self._plan()[1]
+    @property
+    def run(self) -> BackupRun:
+        """The operation's committed state."""
+        operation = self.context.view.get(Operation, self.job.operation.id)
+        return (operation and operation.backup) or self.job.state
 
-    async def _wake(self) -> float:
-        """Keep the service awake if commands will run in it. Return the seconds to allow for it."""
-        copy = self._find_copy()
-        if copy is None or (policy := copy.service.spec.autoscale) is None or policy.min_replicas:
-            return 0.0
-        # The files of a sleeping service are consistent without `before` and `after` commands.
-        if copy.spec.dump or not copy.service.is_sleeping:
-            name = copy.service.name
-            await self.context.commit(lambda tx: runs.keep_awake(tx, self.series_id, name))
-        return policy.wake_timeout_ns / SECOND_NS
-
-    async def save(self, location: RepositoryLocation) -> Captured:
-        """Run the `before` commands, stop the tasks if required, and save a snapshot."""
-        context = self.context
-        copy, node_id, job = await context.wait_for(self._plan, READY_LIMIT_S)
-        for name, task in sources.find_running(context.view, copy).items():
+    async def quiesce(self, copy: VolumeCopy, node_id: NodeId) -> None:
+        """Run the `before` commands, and stop the tasks if required."""
+        for name, task in sources.find_running(self.context.view, copy).items():
             if task.get_hook("after"):
-                await self._set_hooks((*self._pending_hooks(), name))
+                await self._set_hooks((*self.run.hook_services, name))
             await self._run_hook(task, "before")
-        if copy.spec.stop and not job.command:
-            await context.commit(lambda tx: runs.stop_tasks(tx, self.series_id, copy))
-            await context.wait_for(partial(self._check_stopped, copy, node_id), STOP_LIMIT_S)
-        if (latest := catalog.find_latest_good(context.view, self.series_id)) is not None:
-            parent = latest.snapshot_id if latest.repository == location else ""
-            job = replace(job, snapshot_id=parent, expects_files=latest.size_bytes > 0)
-        taken_at_ns = context.store.wall_ns
-        had_writer = sources.has_writer(context.view, copy, taken_at_ns)
-        snapshot = await context.supervise(
-            context.backend.save_volume(location, node_id, job),
-            partial(self._why_abort, copy, node_id),
-        )
-        if job.command:
-            return Captured(snapshot, BackupKind.DUMP, taken_at_ns)
-        had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns)
-        if copy.spec.stop:
-            await self._hand_over()
-        return Captured(snapshot, BackupKind.FILES, taken_at_ns, had_writer)
+        if copy.spec.stop and not copy.spec.dump:
 
-    async def _hand_over(self) -> None:
-        """Keep the service stopped until the run of its next volume holds it too.
+            def stop(step: Step[BackupRun]) -> None:
+                holds.hold_volume(step.tx, copy.volume.id, step.id, node_id=copy.node_id)
+                step.update(has_stopped=True)
+                step.enter(OperationPhase.STOPPING)
 
-        Otherwise, the volumes of one database would be saved in different states.
-        """
-        context, view = self.context, self.context.view
-        series = catalog.get_series(view, self.series_id)
-        if (successor := runs.find_successor(view, series, context.store.wall_ns)) is None:
-            return
+            await self.job.commit(stop)
+            await self.wait_for(partial(self._check_stopped, copy, node_id), STOP_LIMIT_S)
+        await self.job.commit(lambda step: step.enter(OperationPhase.COPYING))
 
-        def check_taken_over() -> None:
-            row = view.get(BackupSeries, successor.id)
-            if row is None or row.attempted_at_ns != successor.attempted_at_ns:
-                return
-            if row.run is None or not row.run.has_stopped:
-                raise NotReady("the next backup has not started")
-
-        await context.commit(lambda tx: runs.set_successor(tx, self.series_id, successor.id))
-        with contextlib.suppress(NotReady):
-            await context.wait_for(check_taken_over, READY_LIMIT_S)
-        await context.commit(lambda tx: runs.set_successor(tx, self.series_id, ""))
+    async def read(self, copy: VolumeCopy, node_id: NodeId, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work`, unless the node or the service goes away first."""
+        return await self.context.supervise(work, partial(self._why_abort, copy, node_id))
 
     async def release(self) -> BackupFailed | None:
-        """Undo `lock` and `save`, however far they got. Return the failure of an `after` hook."""
+        """Undo `quiesce`, however far it got. Return the failure of an `after` command."""
+
+        def restart(step: Step[BackupRun]) -> None:
+            holds.release(step.tx, step.id)
+            if step.phase is not OperationPhase.REVERTING:
+                step.enter(OperationPhase.STARTING)
+
         failure = None
-        await self.context.commit(lambda tx: holds.release(tx, self.run_id))
-        while pending := self._pending_hooks():
+        await self.job.commit(restart)
+        while pending := self.run.hook_services:
             while self._is_held(pending[-1]):
                 await self.context.env.clock.sleep(POLL_S)
             try:
                 find_task = partial(self._find_hook_task, pending[-1])
-                if task := await self.context.wait_for(find_task, RESTART_LIMIT_S):
+                if task := await self.wait_for(find_task, RESTART_LIMIT_S):
                     await self._run_hook(task, "after")
             except BackupFailed as error:
                 failure = error
             await self._set_hooks(pending[:-1])
-        await self.context.commit(lambda tx: holds.finish(tx, self.run_id))
         return failure
 
-    def _find_copy(self) -> VolumeCopy | None:
-        return find_copy(self.context.view, catalog.get_series(self.context.view, self.series_id))
-
-    def _plan(self) -> tuple[VolumeCopy, NodeId, BackupJob]:
-        context, copy = self.context, self._find_copy()
-        if copy is None:
-            raise BackupFailed("no service uses the volume anymore")
-        view, now_ns = context.view, context.store.wall_ns
-        node_id, job = sources.plan_job(view, copy, self.run_id, context.backend.is_connected)
-        if job.command:
-            sources.check_awake(view, copy, now_ns)
-        if copy.spec.stop and (
-            blocker := holds.find_hold_blocker(view, copy.volume, now_ns, copy.node_id)
-        ):
-            raise NotReady(blocker.detail)
-        return copy, node_id, job
+    async def wait_for(self, attempt: Callable[[], T], limit_s: float) -> T:
+        """Call `attempt` until it no longer raises NotReady, for up to `limit_s` seconds."""
+        env, wait = self.context.env, None
+        started_at = env.now()
+        while True:
+            try:
+                result = attempt()
+                break
+            except NotReady as problem:
+                if env.now() - started_at >= limit_s:
+                    raise
+                is_new, wait = problem.wait != wait, problem.wait
+            if is_new:
+                await self.job.commit(partial(Step.wait, wait=wait))
+            else:
+                await env.clock.sleep(max(POLL_S, (env.now() - started_at) / 20))
+        if wait is not None:
+            await self.job.commit(lambda step: step.wait(None))
+        return result
 
     def _check_stopped(self, copy: VolumeCopy, node_id: NodeId) -> None:
         if reason := self._why_abort(copy, node_id):
             raise BackupFailed(reason)
-        if tasks := holds.running_tasks(self.context.view, self.run_id):
-            raise NotReady(f"{tasks[0].name} did not stop")
+        if tasks := holds.running_tasks(self.context.view, self.job.operation.id):
+            raise NotReady(f"{tasks[0].name} has not stopped", WaitReason.TASK_EXIT, tasks[0].name)
 
     def _why_abort(self, copy: VolumeCopy, node_id: NodeId) -> str:
         service = self.context.view.get(Service, copy.service.id)
@@ -171,29 +129,26 @@ class VolumeCapture:
     def _is_held(self, service_name: str) -> bool:
         """Return whether the backup of another volume keeps a service stopped."""
         service = self.context.view.named(Service, service_name)
-        run_ids = {row.run.id for row in self.context.view.all(BackupSeries) if row.run}
+        run_ids = {operation.id for operation, _ in list_states(self.context.view, BackupRun)}
         return service is not None and any(
             hold.operation_id in run_ids and not hold.is_released for hold in service.holds
         )
 
-    def _pending_hooks(self) -> tuple[str, ...]:
-        run = catalog.get_series(self.context.view, self.series_id).run
-        return () if run is None else run.hook_services
-
     async def _set_hooks(self, services: tuple[str, ...]) -> None:
-        await self.context.commit(lambda tx: runs.set_pending_hooks(tx, self.series_id, services))
+        await self.job.commit(lambda step: steps.set_pending_hooks(step, services))
 
     def _find_hook_task(self, service_name: str) -> RunningTask | None:
         """Return the task that ran `before`, or its replacement. Return None if none will exist."""
-        view, copy = self.context.view, self._find_copy()
+        view, copy = self.context.view, self.find_copy()
         if copy is None or copy.is_lost or view.named(Service, service_name) is None:
             return None
-        # The lock must not delay the recovery of a lost node's volume.
+        # The claim must not delay the recovery of a lost node's volume.
         if copy.node_id is not None and (reason := self._why_down(copy.node_id)):
             raise BackupFailed(f"the 'after' command of {service_name} did not run: {reason}")
         task = sources.find_running(view, copy).get(service_name)
         if task is None or not self.context.backend.is_connected(task.node_id):
-            raise NotReady(f"{service_name} has no running task for the 'after' command")
+            message = f"{service_name} has no running task for the 'after' command"
+            raise NotReady(message, WaitReason.TASK_HEALTH, service_name)
         return task
 
     async def _run_hook(self, task: RunningTask, name: str) -> None:

@@ -16,7 +16,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.operations.backups.core.runs import BackupFailed
-from skep.manager.operations.backups.core.sources import NotReady, RunningTask
+from skep.manager.operations.backups.core.sources import RunningTask
 from skep.runtime.env import Env
 
 T = TypeVar("T")
@@ -80,8 +80,6 @@ class BackupContext:
     term: int
     backend: BackupBackend
     cluster_id: str
-    node_id: NodeId | None
-    """The leader's node."""
 
     @property
     def view(self) -> View:
@@ -95,18 +93,6 @@ class BackupContext:
                 return await self.store.update(write, term=self.term)
             except (Retryable, OutcomeUnknown):
                 await self.env.clock.sleep(POLL_S)
-
-    async def wait_for(self, attempt: Callable[[], T], limit_s: float) -> T:
-        """Call `attempt` until it no longer raises NotReady, for up to `limit_s` seconds."""
-        started_at = self.env.now()
-        while True:
-            try:
-                return attempt()
-            except NotReady:
-                waited_s = self.env.now() - started_at
-                if waited_s >= limit_s:
-                    raise
-                await self.env.clock.sleep(max(POLL_S, waited_s / 20))
 
     async def supervise(self, work: Coroutine[Any, Any, T], why_abort: Callable[[], str]) -> T:
         """Await `work`. Cancel it and raise BackupFailed as soon as `why_abort` gives a reason."""

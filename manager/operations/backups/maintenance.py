@@ -20,12 +20,18 @@ from skep.manager.operations.backups.core import catalog
 from skep.manager.operations.backups.core.runs import ERROR_LIMIT, BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import is_lost
+from skep.manager.operations.core import claims
 
 
 def why_cleanup_waits(view: View, series_id: str) -> str:
     """Return why no data of a series may be deleted now, or ""."""
     if get_settings(view).is_paused:
         return "backups are paused"
+    # Cleanups claim nothing, and are safe to interrupt. They give way instead of failing.
+    garbage = catalog.get_series(view, series_id).garbage
+    node_ids = {entry.repository.node_id for entry in garbage}
+    if any(node_id and claims.is_taken(view, claims.on_node(node_id)) for node_id in node_ids):
+        return "a node that stores the data is out of service"
     # Pruning rewrites data that other snapshots use, and readers take no lock.
     in_use = (view.get(Backup, backup_id) for backup_id in catalog.list_in_use(view))
     is_read = any(backup is not None and backup.series_id == series_id for backup in in_use)

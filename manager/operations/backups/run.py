@@ -2,42 +2,54 @@
 
 from __future__ import annotations
 
-import logging
+import contextlib
 from functools import partial
+from typing import NamedTuple
 
-from skep.domain.base import SECOND_NS, NodeId
-from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
+from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.messages.backups import BackupJob
+from skep.domain.rows.backups import Backup, BackupKind, BackupRun, BackupSeries, RepositoryLocation
+from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
 from skep.errors import CallError
-from skep.manager.operations.backups.capture import READY_LIMIT_S, Captured, VolumeCapture
-from skep.manager.operations.backups.context import BackupContext
-from skep.manager.operations.backups.core import catalog, runs
+from skep.manager.operations.backups.capture import VolumeCapture
+from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
+from skep.manager.operations.backups.core import catalog, runs, sources, steps
+from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
-from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES
+from skep.manager.operations.backups.core.series import find_copy
+from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, ensure_recovery_key
 from skep.manager.operations.backups.core.sources import NotReady
 from skep.manager.operations.backups.maintenance import clean_up, find_damage
-
-log = logging.getLogger(__name__)
+from skep.manager.operations.core.step import Step
+from skep.manager.operations.driver import Job
 
 CHECK_INTERVAL_NS = 7 * 24 * 3600 * SECOND_NS
 """How often a run also reads the earlier backups."""
+HAND_OVER_LIMIT_S = 120.0
+READER_RECHECK_S = 1.0
 
 
-async def undo_interrupted(context: BackupContext, series: BackupSeries) -> None:
-    """Restart the services and run the `after` commands of a run that this actor does not own."""
-    assert series.run is not None, series.id
-    log.info("backup=%s volume=%s interrupted", series.run.id, series.volume)
-    if failure := await VolumeCapture(context, series.id, series.run.id).release():
-        await context.commit(lambda tx: runs.finish(tx, series.id, failure))
-    else:
-        await context.commit(lambda tx: runs.interrupt(tx, series.id))
+class Captured(NamedTuple):
+    """A new snapshot, and how it was made."""
+
+    snapshot: SavedSnapshot
+    kind: BackupKind
+    taken_at_ns: int
+    is_possibly_inconsistent: bool = False
+
+
+class _Postponed(Exception):
+    """The backup has changed nothing yet, and must return to the queue."""
 
 
 class BackupAttempt:
-    """One attempt at the pending run of a series."""
+    """The job of a backup operation."""
 
-    def __init__(self, context: BackupContext, series_id: str) -> None:
+    def __init__(self, context: BackupContext, job: Job[BackupRun]) -> None:
         self._context = context
-        self._series_id = series_id
+        self._job = job
+        self._series_id = job.state.series_id
+        self._volume = VolumeCapture(context, job, lambda: find_copy(context.view, self._series))
         self._backup_id = context.env.ids.new_id()
         self._run_id = f"{context.cluster_id}-{self._backup_id}"
         self._written_to: RepositoryLocation | None = None
@@ -48,15 +60,31 @@ class BackupAttempt:
     def _series(self) -> BackupSeries:
         return catalog.get_series(self._context.view, self._series_id)
 
+    async def undo(self) -> None:
+        """Restart the services and run the `after` commands of an earlier job."""
+        failure = await self._volume.release()
+        await self._job.commit(lambda step: steps.finish_undo(step, failure))
+
     async def run(self) -> None:
-        """Make the backup, and record the outcome in the series."""
-        context, series_id = self._context, self._series_id
+        """Make the backup, and record the outcome."""
+        context, job, series_id = self._context, self._job, self._series_id
         entropy = context.env.rng.randbytes(RECOVERY_KEY_BYTES)
-        if not await context.commit(lambda tx: runs.start(tx, series_id, self._run_id, entropy)):
+
+        def begin(step: Step[BackupRun]) -> bool:
+            ensure_recovery_key(step.tx, entropy)
+            return steps.begin_attempt(step, self._backup_id)
+
+        if not await job.commit(begin):
             return
         if self._series.garbage:
             await clean_up(context, series_id)
-        captured = await self._capture()
+        try:
+            captured = await self._capture()
+        except _Postponed as reason:
+            await job.commit(partial(steps.requeue, reason=str(reason)))
+            return
+        while not await job.commit(steps.start_check):
+            await context.env.clock.sleep(READER_RECHECK_S)
         if captured is not None:
             await self._verify(captured)
         if self._written_to is not None and context.view.get(Backup, self._backup_id) is None:
@@ -67,46 +95,91 @@ class BackupAttempt:
         messages = dict.fromkeys(map(str, self._failures))
         details = dict.fromkeys(failure.detail for failure in self._failures if failure.detail)
         failure = BackupFailed("; ".join(messages), "; ".join(details)) if messages else None
-        log.info("backup=%s volume=%s error=%s", self._run_id, self._series.volume, failure)
-        await context.commit(lambda tx: runs.finish(tx, series_id, failure))
+        await job.commit(lambda step: steps.finish(step, failure))
 
     async def _capture(self) -> Captured | None:
-        context, captured = self._context, None
-        volume = VolumeCapture(context, self._series_id, self._run_id)
+        captured = None
         try:
-            if self._series.volume:
-                captured = await volume.save(await self._prepare(await volume.lock()))
-            else:
-                captured = await self._save_cluster(await self._prepare(context.node_id))
+            location = await self._prepare()
+            save = self._save_volume if self._series.volume else self._save_cluster
+            captured = await save(location)
         except BackupFailed as failure:
             await self._record_failure(failure)
         except CallError as error:
             self._failures.append(BackupFailed(error.message))
-        self._failures += filter(None, [await volume.release()])
+        if self._series.volume:
+            self._failures += filter(None, [await self._volume.release()])
         return captured
 
-    async def _prepare(self, source_id: NodeId | None) -> RepositoryLocation:
-        context, series_id = self._context, self._series_id
-        unique = context.env.ids.new_id()
-        location = await context.commit(
-            lambda tx: runs.choose_repository(tx, series_id, source_id, unique)
+    async def _prepare(self) -> RepositoryLocation:
+        context, unique = self._context, self._context.env.ids.new_id()
+        location = await self._job.commit(
+            lambda step: runs.choose_repository(step.tx, step.state, unique)
         )
-
-        def check_connected() -> None:
-            if location.node_id is not None and not context.backend.is_connected(location.node_id):
-                raise NotReady("the node that stores the backups is not connected")
-
-        await context.wait_for(check_connected, READY_LIMIT_S)
-        self._damaged += await find_damage(context, series_id, location, read_data=False)
+        self._damaged += await find_damage(context, self._series_id, location, read_data=False)
         # Recovery finds `cluster-2` only if `cluster` exists, so a lost repository is recreated.
         await context.backend.prepare(location)
         if self._series.repository != location:
-            return await self._prepare(source_id)
+            return await self._prepare()
         self._written_to = location
         return location
 
+    def _plan(self) -> tuple[VolumeCopy, NodeId, BackupJob]:
+        """Select the task and commands again, because preparing a repository can take long."""
+        context, copy = self._context, self._volume.find_copy()
+        if copy is None:
+            raise BackupFailed("no service uses the volume anymore")
+        try:
+            node_id, job = sources.plan_job(
+                context.view, copy, context.store.wall_ns, context.backend.is_connected
+            )
+        except NotReady as problem:
+            raise _Postponed(str(problem)) from None
+        if node_id != self._job.state.node_id:
+            raise _Postponed("the volume's tasks keep moving to other nodes")
+        return copy, node_id, replace(job, operation_id=self._run_id)
+
+    async def _save_volume(self, location: RepositoryLocation) -> Captured:
+        context = self._context
+        copy, node_id, job = self._plan()
+        await self._volume.quiesce(copy, node_id)
+        if (latest := catalog.find_latest_good(context.view, self._series_id)) is not None:
+            parent = latest.snapshot_id if latest.repository == location else ""
+            job = replace(job, snapshot_id=parent, expects_files=latest.size_bytes > 0)
+        taken_at_ns = context.store.wall_ns
+        had_writer = sources.has_writer(context.view, copy, taken_at_ns)
+        save = context.backend.save_volume(location, node_id, job)
+        snapshot = await self._volume.read(copy, node_id, save)
+        if job.command:
+            return Captured(snapshot, BackupKind.DUMP, taken_at_ns)
+        had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns)
+        if copy.spec.stop:
+            await self._hand_over()
+        return Captured(snapshot, BackupKind.FILES, taken_at_ns, had_writer)
+
+    async def _hand_over(self) -> None:
+        """Keep the service stopped until the backup of its next volume holds it too.
+
+        Otherwise, the volumes of one database would be saved in different states.
+        """
+        view = self._context.view
+        if (successor := runs.find_successor(view, self._job.state)) is None:
+            return
+
+        def check_taken_over() -> None:
+            row = view.get(Operation, successor.id)
+            if row and row.backup and not (row.is_finished or row.backup.has_stopped):
+                message = "waiting for the backup of the service's next volume to start"
+                raise NotReady(message, WaitReason.RUN)
+
+        await self._job.commit(lambda step: step.update(successor_id=successor.id))
+        with contextlib.suppress(NotReady):
+            await self._volume.wait_for(check_taken_over, HAND_OVER_LIMIT_S)
+        await self._job.commit(lambda step: step.update(successor_id=""))
+
     async def _save_cluster(self, location: RepositoryLocation) -> Captured:
         context = self._context
+        await self._job.commit(lambda step: step.enter(OperationPhase.COPYING))
         latest = catalog.find_latest_good(context.view, self._series_id)
         previous = latest if latest is not None and latest.repository == location else None
         taken_at_ns = context.store.wall_ns
@@ -131,7 +204,12 @@ class BackupAttempt:
                 size_bytes=size_bytes,
                 is_possibly_inconsistent=captured.is_possibly_inconsistent,
             )
-            await context.commit(lambda tx: runs.record_backup(tx, backup))
+
+            def record(step: Step[BackupRun]) -> None:
+                runs.record_backup(step.tx, backup)
+                step.update(backup_id=backup.id)
+
+            await self._job.commit(record)
         except BackupFailed as failure:
             await self._record_failure(failure)
 
@@ -144,7 +222,8 @@ class BackupAttempt:
 
     async def _check_earlier(self) -> None:
         context, series = self._context, self._series
-        if context.store.wall_ns >= series.checked_at_ns + CHECK_INTERVAL_NS:
+        is_due = context.store.wall_ns >= series.checked_at_ns + CHECK_INTERVAL_NS
+        if is_due or self._job.state.check:
             backups = catalog.list_backups(context.view, series.id)
             earlier = (row.repository for row in backups if row.id != self._backup_id)
             for location in dict.fromkeys(earlier):

@@ -66,6 +66,15 @@ def is_conflict(first: OperationClaim, second: OperationClaim) -> bool:
     return is_same and (first.is_exclusive or second.is_exclusive)
 
 
+def is_taken(view: View, claim: OperationClaim) -> bool:
+    """Return whether a conflicting claim is held by an operation that cannot lend it."""
+    return any(
+        _has_conflict((claim,), (held for held in operation.claims if held.is_granted))
+        and not (operation.waiting_for and operation.waiting_for.is_preemptible)
+        for operation in list_active(view)
+    )
+
+
 def is_stalled(operation: Operation) -> bool:
     """Return whether an operation is waiting for something that may never happen."""
     wait = operation.waiting_for

@@ -34,6 +34,8 @@ class LeaderFacts(NamedTuple):
     """Returns the time since a task's node was last heard from, or None if the task's status is
     not from the node's current session.
     """
+    is_connected: Callable[[NodeId], bool] = lambda node_id: True
+    """Returns whether a node has a session with this leader."""
 
 
 @dataclass(frozen=True)

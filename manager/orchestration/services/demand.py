@@ -6,8 +6,8 @@ with their operation and survive a leader change.
 
 from __future__ import annotations
 
-from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.restores import Restore, RestorePhase
 from skep.domain.rows.stacks import Stack
 from skep.manager.database.store.core.tables import View
@@ -37,8 +37,8 @@ def awaits_wake(service: Service) -> bool:
 def is_needed_for_backup(view: View, service: Service) -> bool:
     """Return whether a running backup executes commands in one of the service's tasks."""
     return any(
-        row.run is not None and row.run.awake_service == service.name
-        for row in view.all(BackupSeries)
+        row.backup is not None and row.backup.awake_service == service.name and not row.is_finished
+        for row in view.all(Operation)
     )
 
 

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from skep.cli.cluster import session
+from skep.cli.cluster import operation_wait, session
 from skep.cli.cluster.deletion import confirm
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.volume_backup import BackupListOptions, BackupRemoveOptions, BackupRunOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
-from skep.client import Cluster, FailedPrecondition
+from skep.client import Cluster, OperationFailed
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.domain.rows.operations import Operation
 from skep.domain.spec.backups import BackupPolicy
 from skep.explain.backup_status import describe_backup, describe_series, list_warnings
+from skep.explain.operations import describe_failure
 from skep.explain.text import (
     ago,
     data_size,
@@ -103,19 +105,45 @@ async def status(cluster: Cluster, options: BackupListOptions) -> None:
 @session.on_cluster
 async def run(cluster: Cluster, options: BackupRunOptions) -> None:
     """Start backups, and wait until they are verified."""
-    started = await cluster.backups.start(options.name, check=options.check)
-    output.note(f"started {pluralize(len(started.series_ids), 'backup')}")
+    operations = await cluster.backups.start(options.name, check=options.check)
+    output.note(f"started {pluralize(len(operations), 'backup')}")
     if options.detach:
+        print("\n".join(map(operation_wait.display_id, operations)))
         return
-    try:
-        backups = await cluster.backups.wait(started)
-    except FailedPrecondition as error:
-        raise Failure("; ".join(map(printable, error.message.splitlines()))) from None
-    titles = {row.id: row.title for row in (await cluster.backups.list()).series}
-    for backup in backups:
-        details = f"{data_size(backup.size_bytes)}, {describe_backup(backup)}"
-        print(f"backed up {titles[backup.series_id]} as {short_id(backup.id)} ({details})")
+    failures = []
+    for operation in operations:
+        try:
+            completed = await operation_wait.follow(cluster, operation)
+        except OperationFailed as error:
+            failures.append(await _describe_failure(cluster, error.operation))
+            last_failed = error.operation
+        else:
+            await _print_result(cluster, completed)
+    if failures:
+        raise OperationFailed("; ".join(failures), last_failed)
     _warn(await cluster.backups.list(options.name))
+
+
+async def _print_result(cluster: Cluster, operation: Operation) -> None:
+    run = operation.backup
+    assert run is not None, operation.id
+    backups = (await cluster.backups.list(run.series_id)).backups
+    # A later backup may already have replaced it.
+    details = (
+        f" ({data_size(backup.size_bytes)}, {describe_backup(backup)})"
+        for backup in backups
+        if backup.id == run.backup_id
+    )
+    print(f"backed up {operation.subject} as {short_id(run.backup_id)}{next(details, '')}")
+
+
+async def _describe_failure(cluster: Cluster, operation: Operation) -> str:
+    """Add the output of the failed command, which the series shows only to permitted users."""
+    run = operation.backup
+    assert run is not None, operation.id
+    series = (await cluster.backups.list(run.series_id)).series
+    details = (row.error_detail for row in series if row.attempted_at_ns == run.started_at_ns)
+    return ": ".join(filter(None, (describe_failure(operation), *map(printable, details))))
 
 
 @session.on_cluster

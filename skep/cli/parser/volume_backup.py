@@ -45,7 +45,7 @@ def backup(backup: Subparsers) -> None:
         text = "a volume, service or stack, or 'cluster' (default: all)"
         parser.argument("name", "NAME", text, nargs="?", default="")
     run.switch("--check", "also read all earlier backups, to detect corruption")
-    run.switch("-d --detach", "exit immediately instead of waiting")
+    run.switch("-d --detach", "print the IDs of the operations instead of waiting")
     volume_restore.add_backup_commands(backup)
     rm = command(backup, "rm", "volume_backup.rm", BackupRemoveOptions, "delete backups", target)
     rm.refs("ID")

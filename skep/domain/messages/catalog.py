@@ -11,8 +11,6 @@ class ListBackupsRequest(Struct, frozen=True, kw_only=True):
 
     ref: str = ""
     """The name of a volume, service or stack, which may have been removed, or "cluster"."""
-    status_only: bool = False
-    """Omit `backups` and `uncovered` from the response."""
     allow_stale: bool = False
 
 
@@ -36,10 +34,3 @@ class RunBackupRequest(Struct, frozen=True, kw_only=True):
     """The name of a volume, service or stack, or "cluster". Defaults to the caller's volumes."""
     check: bool = False
     """Also read all earlier backups, to detect corruption."""
-
-
-class RunBackupResponse(Struct, frozen=True, kw_only=True):
-    """The requested backups. Each is finished when `attempted_at_ns` reaches `requested_at_ns`."""
-
-    series_ids: tuple[str, ...]
-    requested_at_ns: int

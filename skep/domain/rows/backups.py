@@ -106,20 +106,40 @@ class RepositoryLocation(Struct, frozen=True, kw_only=True):
 
 
 class BackupRun(Struct, frozen=True, kw_only=True):
-    """A backup in progress, with everything that a new leader must undo."""
+    """The state of a backup operation, with everything that a new leader must undo."""
 
-    id: str
-    started_at_ns: int
+    series_id: str = ""
+    volume: str = ""
+    """The volume's name, or "" for the cluster's database and images."""
+    service: str = ""
+    """The service that provides the volume's `x-backup`."""
+    requested_at_ns: int = 0
+    """When a user last requested it, or 0 if only the schedule did."""
+    check: bool = False
+    """Also read all earlier backups."""
+    blocked_at_ns: int = 0
+    """Since when it has waited for a node, a task or a disruption budget, or 0."""
+    started_at_ns: int = 0
+    """When it last left the queue."""
+    node_id: NodeId | None = None
+    """The node that reads the data."""
+    store_id: NodeId | None = None
+    """For `NODES_DESTINATION`, the node that receives the data."""
+    attempt_id: str = ""
+    """Set by the job that works on it. Any other job must undo that work first."""
+    interruptions: int = 0
     hook_services: tuple[str, ...] = ()
     """The services in which the `after` command still has to run."""
     has_stopped: bool = False
     """Whether the run has requested the stop of the volume's tasks."""
     batch_started_at_ns: int = 0
     """When the first run started, if several volumes are saved during one stop of their service."""
-    next_series_id: str = ""
-    """The series that takes over the stopped service from this run."""
+    successor_id: str = ""
+    """The operation that takes over the stopped service from this one."""
     awake_service: str = ""
     """A service that scales to zero, but needs a task for this run's commands."""
+    backup_id: str = ""
+    """The new backup, once it has been verified."""
 
 
 class BackupGarbage(Struct, frozen=True, kw_only=True):
@@ -161,13 +181,10 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """When the pending scheduled run or its retry may start."""
     overdue_at_ns: int = 0
     """The deadline for the earliest scheduled backup that has not succeeded."""
-    requested_at_ns: int = 0
-    """When a user requested the pending run."""
-    run: BackupRun | None = None
     attempted_at_ns: int = 0
     """When the latest finished run started."""
     failures: int = 0
-    """The number of consecutive failed or interrupted attempts at the pending run."""
+    """The number of consecutive failed attempts at the scheduled run."""
     error: str = ""
     """Why the latest run failed. It never contains task output or credentials."""
     error_detail: str = ""
@@ -177,6 +194,8 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     corrupt_at_ns: int = 0
     """When corruption was last found."""
     garbage: tuple[BackupGarbage, ...] = ()
+    is_cleaning: bool = False
+    """Whether `garbage` is being deleted. No backup may write to the repositories meanwhile."""
     cleanup_error: str = ""
     """Why `garbage` could not be deleted."""
     is_admin_only: bool = False
@@ -234,6 +253,7 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     """A description of all problems, without task output or credentials."""
     is_unavailable: bool = False
     """Whether the latest undamaged backup is on a node that cannot serve it."""
+    is_running: bool = False
 
 
 class UncoveredData(Struct, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.moves import Evacuation, VolumeMove
 from skep.domain.rows.objects import Object
 from skep.domain.rows.reboots import Reboot
@@ -179,6 +180,7 @@ class Operation(Object, frozen=True, kw_only=True):
     move: VolumeMove | None = None
     evacuation: Evacuation | None = None
     reboot: Reboot | None = None
+    backup: BackupRun | None = None
 
     @property
     def is_finished(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.manager.operations.backups import capture
-from skep.manager.operations.backups.core import runs
+from skep.manager.operations.backups.core import steps
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -14,7 +14,7 @@ def _save_without_waiting(patch: pytest.MonkeyPatch) -> None:
 
 
 def _forget_pending_hooks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(runs, "set_pending_hooks", lambda *_: None)
+    patch.setattr(steps, "set_pending_hooks", lambda *_: None)
 
 
 BACKUPS = {

@@ -16,10 +16,11 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
 from skep.manager.operations.backups.adapters import backend as adapter
 from skep.manager.operations.backups.core import sources
+from skep.manager.operations.core.claims import list_active
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
-from tests.support.fake_backups import STEP_S, FakeBackend
+from tests.support.fake_backups import STEP_S, FakeBackend, wait_for_backup
 
 MOUNT = Mount(kind=MountKind.VOLUME, source="data", target="/data")
 SPEC = ServiceSpec(
@@ -49,12 +50,12 @@ async def interrupted_backups(world: World) -> None:
         backend.on_step = lambda step: _check_step(cluster, backend, step)
         for step in ("save", "before", "read", "after", "forget"):
             backend.steps.clear()
-            started = await client.backups.start("data")
+            (started,) = await client.backups.start("data")
             await _crash_leader_during(cluster, backend, step)
             await world.eventually(
                 "the backup finishes", lambda: _is_settled(cluster), within_s=40.0
             )
-            (backup,) = await client.backups.wait(started)
+            backup = await wait_for_backup(client, started)
             if list(backend.repositories[backup.repository.path]) != [backup.snapshot_id]:
                 world.problem("violation: the repository does not match the catalog")
 
@@ -90,5 +91,5 @@ def _is_settled(cluster: SimCluster) -> bool:
     leader = cluster.leader()
     if leader is None or not cluster.list_running():
         return False
-    rows = leader.store.tables.all(BackupSeries)
-    return not any(row.run or row.requested_at_ns or row.garbage for row in rows)
+    view = leader.store.tables
+    return not (list_active(view) or any(row.garbage for row in view.all(BackupSeries)))

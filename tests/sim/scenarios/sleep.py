@@ -29,7 +29,7 @@ from tests.sim.cluster.machine import Worker
 from tests.sim.environment.world import World
 from tests.sim.scenarios.backups import DESTINATION
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
-from tests.support.fake_backups import FakeBackend
+from tests.support.fake_backups import FakeBackend, wait_for_backup
 
 LOST = "a connection was lost to sleep"
 UNVERIFIED = "a release completed without a task"
@@ -162,7 +162,7 @@ async def waking(world: World) -> None:
         assert locate_db() == original != []
         await db.wait_asleep()
 
-        (backup,) = await client.backups.wait(await client.backups.start("shop_data"))
+        backup = await wait_for_backup(client, *await client.backups.start("shop_data"))
         assert backup.kind is BackupKind.DUMP
         await db.wait_asleep()
         assert cluster.starts["shop_db.1"] == 4

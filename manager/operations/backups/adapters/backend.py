@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 
@@ -18,10 +17,9 @@ from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.operations.backups.access import repository_for_manager, repository_for_worker
 from skep.manager.operations.backups.cluster import save_cluster
-from skep.manager.operations.backups.context import SavedSnapshot
+from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
 from skep.manager.operations.backups.core.runs import (
     ERROR_LIMIT,
-    RUNS_LIMIT,
     BackupFailed,
     RepositoryDamaged,
 )
@@ -32,13 +30,16 @@ from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
 
 
+def create_context(execs: ExecProxy, term: int) -> BackupContext:
+    """Return the dependencies of backups and cleanups for one term."""
+    return BackupContext(execs.env, execs.store, term, ResticBackend(execs), execs.cluster_id)
+
+
 class ResticBackend:
     """The production implementation of `BackupBackend`."""
 
     def __init__(self, execs: ExecProxy) -> None:
         self._execs = execs
-        # The volumes of a stopped service are exempt from the limit on runs.
-        self._readers = asyncio.Semaphore(RUNS_LIMIT + 1)
 
     def is_connected(self, node_id: NodeId) -> bool:
         sessions = self._execs.leader.dispatcher
@@ -91,11 +92,11 @@ class ResticBackend:
         return SavedSnapshot(saved.snapshot_id, saved.image_snapshot_ids, saved.problem)
 
     async def read_back(self, location: RepositoryLocation, snapshot_id: str) -> int:
-        async with self._readers, self._open(location) as restic:
+        async with self._open(location) as restic:
             return await restic.read_back(snapshot_id)
 
     async def is_intact(self, location: RepositoryLocation) -> bool:
-        async with self._readers, self._open(location) as restic:
+        async with self._open(location) as restic:
             with contextlib.suppress(ResticError):
                 await restic.check()
                 return True

@@ -25,6 +25,7 @@ from skep.errors import CallError, Code, invalid_field
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.queue import has_running
 
 DESTINATIONS_LIMIT = 64
 PATTERNS_LIMIT = 64
@@ -208,7 +209,8 @@ def _find_uses(view: View, name: str) -> Iterator[str]:
     if any(backup.repository.destination == name for backup in view.all(Backup)):
         yield "it holds backups; remove them with 'skep backup rm' first"
     for series in view.all(BackupSeries):
-        if series.run and series.repository and series.repository.destination == name:
+        is_used = series.repository is not None and series.repository.destination == name
+        if is_used and has_running(view, series.id):
             yield f"a backup of {series.title} is running; try again later"
         # A server that no longer exists must not block the removal.
         has_garbage = any(row.repository.destination == name for row in series.garbage)

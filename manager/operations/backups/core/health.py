@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from skep.domain.base import replace
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.domain.rows.operations import Operation
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.queue import is_running
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import why_unavailable
 
@@ -16,7 +19,10 @@ def list_health(view: View, now_ns: int) -> list[BackupHealth]:
         backups.setdefault(backup.series_id, []).append(backup)
     is_paused = get_settings(view).is_paused
     rows = sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot, row.id))
-    return [_assess(view, row, backups.get(row.id, []), now_ns, is_paused) for row in rows]
+    operations = tuple(view.all(Operation))
+    running = {row.backup.series_id for row in operations if row.backup and is_running(row)}
+    health = (_assess(view, row, backups.get(row.id, []), now_ns, is_paused) for row in rows)
+    return [replace(row, is_running=row.series_id in running) for row in health]
 
 
 def _assess(

@@ -1,10 +1,9 @@
-"""The state transitions of a backup run, and the order in which pending runs start."""
+"""What a backup records in its series and in the catalog."""
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable, Sequence
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.backups import (
@@ -16,29 +15,21 @@ from skep.domain.rows.backups import (
     BackupSeries,
     RepositoryLocation,
 )
-from skep.domain.rows.objects import Service
+from skep.domain.rows.operations import Operation, OperationKind, OperationPriority
 from skep.domain.spec.backups import NODES_DESTINATION
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core import catalog
-from skep.manager.operations.backups.core.coverage import VolumeCopy
+from skep.manager.operations.backups.core import catalog, queue
 from skep.manager.operations.backups.core.destinations import get_destination
 from skep.manager.operations.backups.core.series import find_copy
-from skep.manager.operations.backups.core.settings import ensure_recovery_key, get_settings
+from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import choose_store
+from skep.manager.operations.core.step import NewId, Step, create, list_states
 from skep.manager.orchestration.volumes.restores import locked_reason
-from skep.manager.workloads.resources.core import holds
 
-# Each run has a restic process on the leader, which takes about 100 MB.
-RUNS_LIMIT = 3
-# One user's slow dumps must not occupy every slot.
-RUNS_PER_OWNER = 2
 RETRY_DELAYS_S = (60, 300, 1800)
 """The delay after each failure of a scheduled run. It then waits for its next scheduled time."""
-INTERRUPTIONS_LIMIT = 3
-CLUSTER_WAIT_NS = 600 * SECOND_NS
-"""How long a scheduled backup of the cluster waits for the backups of volumes."""
 BACKUPS_PER_STACK = 5000
 ERROR_LIMIT = 1000
 
@@ -55,103 +46,74 @@ class RepositoryDamaged(BackupFailed):
     """A reachable repository has missing or corrupt data."""
 
 
-def pending_since_ns(series: BackupSeries, now_ns: int) -> int:
-    """Return since when a run of the series has been pending, or 0 if none is."""
-    times = (series.requested_at_ns, series.due_at_ns)
-    return min((at_ns for at_ns in times if 0 < at_ns <= now_ns), default=0)
-
-
-def has_capacity(view: View, series: BackupSeries, active: Sequence[BackupSeries]) -> bool:
-    """Return whether a series may start work next to the active ones.
-
-    A service's volumes take turns, so that its hooks do not overlap.
-    """
-
-    def owner_of(row: BackupSeries) -> str:
-        service = view.named(Service, row.service)
-        return "" if service is None else service.owner
-
-    if _find_predecessor(view, series.id, active) is not None:
-        return True
-    others = [row for row in active if row.volume]
-    return not series.volume or (
-        len(others) < RUNS_LIMIT
-        and sum(owner_of(row) == owner_of(series) for row in others) < RUNS_PER_OWNER
-        and all(row.service != series.service and row.volume != series.volume for row in others)
+def enqueue(tx: Transaction, series: BackupSeries, new_id: NewId) -> Step[BackupRun]:
+    """Create a backup operation. It claims nothing until it can start."""
+    operation = Operation(
+        id=new_id(),
+        kind=OperationKind.BACKUP,
+        subject=series.title,
+        stack=series.stack,
+        priority=OperationPriority.PROTECTIVE,
+        backup=queue.build_run(series),
     )
+    return create(tx, operation, new_id)
 
 
-def _find_predecessor(
-    view: View, series_id: str, candidates: Iterable[BackupSeries]
-) -> BackupRun | None:
-    rows = filter(None, (view.get(BackupSeries, row.id) for row in candidates))
-    return next((row.run for row in rows if row.run and row.run.next_series_id == series_id), None)
+def enqueue_due(tx: Transaction, series: BackupSeries, new_id: NewId) -> None:
+    """Create a backup operation if the series is due, and has none."""
+    is_due = queue.is_due(series, tx.now_ns) and not get_settings(tx).is_paused
+    if is_due and not queue.list_runs(tx, series.id):
+        enqueue(tx, series, new_id)
 
 
-def find_successor(view: View, series: BackupSeries, now_ns: int) -> BackupSeries | None:
-    """Return a pending series that needs the same tasks stopped. Each is saved once per stop."""
-    assert series.run is not None, series.id
-    for row in view.all(BackupSeries):
-        is_same_node = row.node_id == series.node_id or None in (row.node_id, series.node_id)
-        if row.service != series.service or not is_same_node or row.run is not None:
+def find_successor(view: View, run: BackupRun) -> Operation | None:
+    """Return a queued backup that needs the same tasks stopped. Each is saved once per stop."""
+    series = catalog.get_series(view, run.series_id)
+    for operation, other in list_states(view, BackupRun):
+        row = view.get(BackupSeries, other.series_id)
+        if row is None or row.service != series.service or queue.has_running(view, row.id):
             continue
-        if pending_since_ns(row, now_ns) and row.attempted_at_ns < series.run.batch_started_at_ns:
+        is_same_node = row.node_id == series.node_id or None in (row.node_id, series.node_id)
+        if is_same_node and operation.is_admitted and row.attempted_at_ns < run.batch_started_at_ns:
             copy = find_copy(view, row)
             if copy is not None and copy.spec.stop and not locked_reason(copy.volume):
-                return row
+                return operation
     return None
 
 
-def set_successor(tx: Transaction, series_id: str, next_series_id: str) -> None:
-    """Let another series start before this run releases its service. "" withdraws that."""
+def apply_retention(tx: Transaction, series_id: str) -> None:
+    """Put a series' policy into effect, so that a shorter retention frees a full destination."""
     series = catalog.get_series(tx, series_id)
-    assert series.run is not None, series_id
-    tx.update(replace(series, run=replace(series.run, next_series_id=next_series_id)))
+    if series.policy is not None:
+        tx.update(replace(series, applied_policy=series.policy))
+        catalog.expire(tx, series_id)
 
 
-def must_wait_for_volumes(view: View, cluster: BackupSeries, now_ns: int) -> bool:
-    """Return whether the cluster's backup should wait, so that its catalog includes new backups."""
-    volumes = [row for row in view.all(BackupSeries) if row.volume]
-    if cluster.requested_at_ns:
-        return any(0 < row.requested_at_ns <= cluster.requested_at_ns for row in volumes)
-    return now_ns < cluster.due_at_ns + CLUSTER_WAIT_NS and any(
-        pending_since_ns(row, now_ns) or 0 < row.next_at_ns <= now_ns for row in volumes
-    )
+def select_store(view: View, series: BackupSeries, source_id: NodeId | None) -> NodeId | None:
+    """Return the node that stores a series' next backup, or None if the destination is external.
+
+    Raises:
+        CallError: The destination cannot be used.
+    """
+    assert series.policy is not None, series.id
+    name, current = series.policy.destination, series.repository
+    get_destination(view, name, series.service_stack if series.volume else None)
+    if name != NODES_DESTINATION:
+        return None
+    return choose_store(view, source_id, None if current is None else current.node_id)
 
 
-def start(tx: Transaction, series_id: str, run_id: str, entropy: bytes) -> bool:
-    """Start the pending run of a series. Return False if there is none."""
-    series = tx.get(BackupSeries, series_id)
-    if series is None or series.run is not None:
-        return series is not None and series.run is not None and series.run.id == run_id
-    if get_settings(tx).is_paused or not pending_since_ns(series, tx.now_ns):
-        return False
-    ensure_recovery_key(tx, entropy)
-    previous = _find_predecessor(tx, series_id, tx.all(BackupSeries))
-    batch_at_ns = tx.now_ns if previous is None else previous.batch_started_at_ns
-    run = BackupRun(id=run_id, started_at_ns=tx.now_ns, batch_started_at_ns=batch_at_ns)
-    tx.update(replace(series, run=run, applied_policy=series.policy))
-    # A shorter retention must be able to free space on a full destination.
-    catalog.expire(tx, series_id)
-    return True
-
-
-def choose_repository(
-    tx: Transaction, series_id: str, source_id: NodeId | None, unique: str
-) -> RepositoryLocation:
+def choose_repository(tx: Transaction, run: BackupRun, unique: str) -> RepositoryLocation:
     """Select the repository for a run. A new repository's name ends with `unique`.
 
     Raises:
         CallError: The destination cannot be used, or the stack has too many backups.
     """
-    series = catalog.get_series(tx, series_id)
-    assert series.applied_policy is not None, series_id
+    series, store_id = catalog.get_series(tx, run.series_id), run.store_id
+    assert series.applied_policy is not None, series.id
     name, current = series.applied_policy.destination, series.repository
     get_destination(tx, name, series.service_stack if series.volume else None)
     _check_catalog_size(tx, series)
-    store_id = None
-    if name == NODES_DESTINATION:
-        store_id = choose_store(tx, source_id, None if current is None else current.node_id)
     if current is not None and (current.destination, current.node_id) == (name, store_id):
         return current
     if series.volume:
@@ -185,28 +147,6 @@ def _check_catalog_size(view: View, series: BackupSeries) -> None:
         )
 
 
-def stop_tasks(tx: Transaction, series_id: str, copy: VolumeCopy) -> None:
-    """Stop the tasks that use a copy. Raises CallError if they must not be stopped now."""
-    series = catalog.get_series(tx, series_id)
-    assert series.run is not None, series_id
-    holds.hold_volume(tx, copy.volume.id, series.run.id, node_id=copy.node_id)
-    tx.update(replace(series, run=replace(series.run, has_stopped=True)))
-
-
-def set_pending_hooks(tx: Transaction, series_id: str, services: tuple[str, ...]) -> None:
-    """Record the services in which the `after` command has to run."""
-    series = catalog.get_series(tx, series_id)
-    assert series.run is not None, series_id
-    tx.update(replace(series, run=replace(series.run, hook_services=services)))
-
-
-def keep_awake(tx: Transaction, series_id: str, service_name: str) -> None:
-    """Wake a service that scales to zero, and keep it awake until the run ends."""
-    series = catalog.get_series(tx, series_id)
-    assert series.run is not None, series_id
-    tx.update(replace(series, run=replace(series.run, awake_service=service_name)))
-
-
 def record_backup(tx: Transaction, backup: Backup) -> None:
     """Add a verified backup to the catalog. Raises BackupFailed if it is unexpectedly empty."""
     if tx.get(Backup, backup.id) is not None:
@@ -224,35 +164,28 @@ def record_backup(tx: Transaction, backup: Backup) -> None:
     catalog.expire(tx, backup.series_id)
     cluster = tx.get(BackupSeries, CLUSTER_SERIES)
     if backup.series_id != CLUSTER_SERIES and cluster and cluster.policy:
-        is_waiting = cluster.run is None and 0 < cluster.due_at_ns <= tx.now_ns
+        is_waiting = queue.is_due(cluster, tx.now_ns) and not queue.has_running(tx, cluster.id)
         if not is_waiting:
             tx.update(replace(cluster, due_at_ns=tx.now_ns))
 
 
 def record_check(tx: Transaction, series_id: str) -> None:
-    """Record that all backups were read, unless a later request may have asked for a new check."""
-    series = catalog.get_series(tx, series_id)
-    if series.run is not None and series.requested_at_ns <= series.run.started_at_ns:
-        tx.update(replace(series, checked_at_ns=tx.now_ns))
+    """Record that all backups of a series were read."""
+    tx.update(replace(catalog.get_series(tx, series_id), checked_at_ns=tx.now_ns))
 
 
-def finish(tx: Transaction, series_id: str, failure: BackupFailed | None) -> None:
-    """End a run, and schedule a retry if a scheduled run failed."""
-    series = tx.get(BackupSeries, series_id)
-    if series is None or series.run is None:
-        return
-    holds.finish(tx, series.run.id)
-    started_at_ns, due_at_ns = series.run.started_at_ns, series.due_at_ns
-    if 0 < due_at_ns <= started_at_ns:
+def record_outcome(tx: Transaction, run: BackupRun, failure: BackupFailed | None) -> None:
+    """Record the outcome of a run, and schedule a retry if a scheduled run failed."""
+    series = catalog.get_series(tx, run.series_id)
+    due_at_ns = series.due_at_ns
+    if queue.is_due(series, run.started_at_ns):
         delays_s = RETRY_DELAYS_S[series.failures :] if failure else ()
         due_at_ns = tx.now_ns + delays_s[0] * SECOND_NS if delays_s else 0
     elif failure is None and due_at_ns > tx.now_ns:
         due_at_ns = 0  # A requested run has made the retry unnecessary.
     finished = replace(
         series,
-        run=None,
-        attempted_at_ns=started_at_ns,
-        requested_at_ns=series.requested_at_ns if series.requested_at_ns > started_at_ns else 0,
+        attempted_at_ns=run.started_at_ns,
         due_at_ns=due_at_ns,
         failures=series.failures + 1 if failure and due_at_ns else 0,
         error=str(failure)[:ERROR_LIMIT] if failure else "",
@@ -261,14 +194,8 @@ def finish(tx: Transaction, series_id: str, failure: BackupFailed | None) -> Non
     tx.update(finished)
 
 
-def interrupt(tx: Transaction, series_id: str) -> None:
-    """End the run of an earlier leader. It remains pending, unless it keeps being interrupted."""
-    series = tx.get(BackupSeries, series_id)
-    if series is None or series.run is None:
-        return
-    if series.failures >= INTERRUPTIONS_LIMIT:
-        finish(tx, series_id, BackupFailed("the backup was interrupted by a leader change"))
-    else:
-        tx.update(replace(series, run=None, failures=series.failures + 1))
-    if series.repository is not None:
-        catalog.add_garbage(tx, series_id, series.repository)
+def skip_due(tx: Transaction, series_id: str) -> None:
+    """Drop the run that is due. The series becomes overdue unless a later backup succeeds."""
+    series = catalog.get_series(tx, series_id)
+    if queue.is_due(series, tx.now_ns):
+        tx.update(replace(series, due_at_ns=0, failures=0))

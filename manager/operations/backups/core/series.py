@@ -16,7 +16,7 @@ from skep.domain.spec.backups import BackupPolicy
 from skep.domain.spec.schedules import next_run_ns
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core import catalog
+from skep.manager.operations.backups.core import catalog, queue
 from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy, resolve_policy
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import is_lost
@@ -149,7 +149,7 @@ def _apply_policy(tx: Transaction, series: BackupSeries, policy: BackupPolicy) -
         grace_ns = min(max(next_at_ns - tx.now_ns, MIN_GRACE_NS), MAX_GRACE_NS)
         series = replace(series, overdue_at_ns=series.overdue_at_ns or tx.now_ns + grace_ns)
         # Runs that take longer than the interval would otherwise follow each other without a break.
-        if series.run is None or not series.due_at_ns:
+        if not (series.due_at_ns and queue.has_running(tx, series.id)):
             due_at_ns = min(series.due_at_ns or tx.now_ns, tx.now_ns)
             series = replace(series, due_at_ns=due_at_ns, failures=0)
     return replace(series, next_at_ns=next_at_ns)
@@ -171,9 +171,9 @@ def _tidy(tx: Transaction, volume_name: str, active_ids: Sequence[str]) -> None:
             tx.update(series)
         if series_id in active_ids:
             continue
-        if backups or series.garbage or series.run is not None:
+        if backups or series.garbage or series.is_cleaning or queue.list_runs(tx, series_id):
             unscheduled = replace(series, next_at_ns=0, due_at_ns=0, overdue_at_ns=0)
-            _save(tx, replace(unscheduled, policy=None, requested_at_ns=0))
+            _save(tx, replace(unscheduled, policy=None))
         else:
             tx.remove(BackupSeries, series_id)
 

@@ -14,18 +14,25 @@ from skep.domain.messages.backups import BackupAction, BackupJob, why_cannot_bac
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.storage import BACKUP_LABEL
 from skep.domain.volumes import can_use
+from skep.explain.operations import describe_wait
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.coverage import VolumeCopy, find_tasks
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.workloads.resources.core import holds
 
 
 class NotReady(BackupFailed):
     """The backup cannot proceed now, for a reason that is usually temporary."""
+
+    def __init__(self, message: str, reason: WaitReason, subject: str = "") -> None:
+        super().__init__(message)
+        self.wait = OperationWait(reason=reason, subject=subject, detail=message)
 
 
 class RunningTask(NamedTuple):
@@ -58,9 +65,9 @@ def find_running(view: View, copy: VolumeCopy) -> dict[str, RunningTask]:
 
 
 def plan_job(
-    view: View, copy: VolumeCopy, run_id: str, is_connected: Callable[[NodeId], bool]
+    view: View, copy: VolumeCopy, now_ns: int, is_connected: Callable[[NodeId], bool]
 ) -> tuple[NodeId, BackupJob]:
-    """Return the node that saves a copy, and its job without a repository.
+    """Return the node that saves a copy, and its job without a repository or operation ID.
 
     Raises:
         BackupFailed: The copy cannot be saved. `NotReady` means that it may be soon.
@@ -72,7 +79,7 @@ def plan_job(
     engines = (place.engine for place in volume.locations if place.node_id == copy.node_id)
     job = BackupJob(
         action=BackupAction.SAVE_FILES,
-        operation_id=run_id,
+        operation_id="",
         volume=volume.name,
         driver=volume.driver,
         driver_options=volume.driver_options,
@@ -84,12 +91,17 @@ def plan_job(
     if node.state is NodeState.DOWN:
         raise BackupFailed(f"node {node.name} is down")
     if not is_connected(node.id):
-        raise NotReady(f"node {node.name} is not connected")
+        raise NotReady(f"node {node.name} is not connected", WaitReason.NODE, node.name)
     if reason := incomplete_reason(volume, node.id) or why_cannot_back_up(node, needs_restic=False):
         raise BackupFailed(reason)
     if copy.spec.stop and job.is_confined:
         _check_own_tasks(view, copy)
-    return node.id, _as_dump(job, copy, running) if copy.spec.dump else job
+    if copy.spec.dump:
+        job = _as_dump(job, copy, running)
+        _check_awake(view, copy, now_ns)
+    if copy.spec.stop and (wait := holds.find_hold_blocker(view, volume, now_ns, copy.node_id)):
+        raise NotReady(describe_wait(wait), wait.reason, wait.subject)
+    return node.id, job
 
 
 def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> Node:
@@ -100,13 +112,14 @@ def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> N
         is_usable = can_use(node.description.attributes, copy.volume.driver)
         if is_usable and node.is_responsive and not why_cannot_back_up(node):
             return node
-    raise NotReady("no ready node has restic and can mount the volume")
+    raise NotReady("no ready node has restic and can mount the volume", WaitReason.PLACEMENT)
 
 
 def _as_dump(job: BackupJob, copy: VolumeCopy, running: RunningTask | None) -> BackupJob:
     spec = None if running is None else running.revision.spec.backup
     if running is None or spec is None or not spec.dump:
-        raise NotReady(f"{copy.service.name} has no running task for the dump command")
+        message = f"{copy.service.name} has no running task for the dump command"
+        raise NotReady(message, WaitReason.TASK_HEALTH, copy.service.name)
     return replace(
         job,
         action=BackupAction.SAVE_DUMP,
@@ -116,7 +129,7 @@ def _as_dump(job: BackupJob, copy: VolumeCopy, running: RunningTask | None) -> B
     )
 
 
-def check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
+def _check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
     """Raise NotReady if the task for a dump has just woken, and its server may not be up yet.
 
     A task without a check is running as soon as its process starts. It gets the wake timeout to
@@ -133,7 +146,8 @@ def check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
         or now_ns >= (task.healthy_at_ns or 0) + policy.wake_timeout_ns
     )
     if service.is_sleeping or not is_up or task.healthy_at_ns is None:
-        raise NotReady(f"{service.name} has not woken up for the dump command")
+        message = f"{service.name} has not woken up for the dump command"
+        raise NotReady(message, WaitReason.TASK_HEALTH, service.name)
 
 
 def _check_own_tasks(view: View, copy: VolumeCopy) -> None:

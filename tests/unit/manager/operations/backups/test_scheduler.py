@@ -13,7 +13,14 @@ from skep.domain.base import SECOND_NS, NodeId, StackId, VolumeId, pairs, replac
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.messages.catalog import ListBackupsRequest, RunBackupRequest
 from skep.domain.messages.control import RemoveRequest
-from skep.domain.rows.backups import Backup, BackupDestination, BackupHealth, BackupSeries
+from skep.domain.rows.backups import (
+    Backup,
+    BackupDestination,
+    BackupGarbage,
+    BackupHealth,
+    BackupSeries,
+    RepositoryLocation,
+)
 from skep.domain.rows.objects import (
     LostVolume,
     Object,
@@ -22,6 +29,13 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
     VolumeLocation,
+)
+from skep.domain.rows.operations import (
+    CancelOperationRequest,
+    Operation,
+    OperationKind,
+    OperationPhase,
+    WaitReason,
 )
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
@@ -34,14 +48,18 @@ from skep.errors import CallError
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.manager.operations import api as operations_api
+from skep.manager.operations.actor import OperationController
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.actor import BackupScheduler
-from skep.manager.operations.backups.context import BackupContext
-from skep.manager.operations.backups.core import catalog, runs
+from skep.manager.operations.backups.adapters import backend as adapter
+from skep.manager.operations.backups.core import catalog, queue, runs
 from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.retention import select_retained
 from skep.manager.operations.backups.core.settings import get_settings, save_settings
+from skep.manager.operations.core import claims
+from skep.manager.operations.moves import driver as moves
 from skep.manager.workloads.authorization.core.permissions import check_service, stack_deployer
 from skep.runtime.env import Env
 from tests.support.fake_backups import FakeBackend, FakeSnapshot
@@ -83,14 +101,40 @@ def database(
 
 
 class Leader:
-    """A store with a running scheduler."""
+    """A store with a running scheduler and operation controller."""
 
     def __init__(self, env: Env) -> None:
         self.env, self.store, self.backend = env, Store(env), FakeBackend()
         self.view = self.store.tables
         FakeRaft(self.store)
-        context = BackupContext(env, self.store, 1, self.backend, "this", None)
-        env.spawn("backups", BackupScheduler(context, key_queue("backups")).run())
+        self.disconnected: set[str] = set()
+        self.execs = mock.Mock(env=env, store=self.store, cluster_id="this")
+        self.execs.leader.node_id = None
+        self.execs.leader.dispatcher.session_of = lambda node_id: node_id not in self.disconnected
+
+    def start(self) -> None:
+        scheduler = BackupScheduler(adapter.create_context(self.execs, 1), key_queue("backups"))
+        self.env.spawn("backups", scheduler.run())
+        controller = OperationController(self.execs, key_queue("operations"), 1)
+        self.env.spawn("operations", controller.run())
+
+    async def request(self, ref: str = "", *, check: bool = False) -> Operation:
+        request = RunBackupRequest(request_id="", ref=ref, check=check)
+        new_id = self.env.ids.new_id
+        return (await self.store.update(lambda tx: api.run_backup(tx, request, new_id))).operations[
+            0
+        ]
+
+    async def cancel(self, operation: Operation, *, force: bool = False) -> None:
+        request = CancelOperationRequest(request_id="", ref=operation.id, force=force)
+        new_id = self.env.ids.new_id
+        await self.store.update(lambda tx: operations_api.cancel_operation(tx, request, new_id))
+        await asyncio.sleep(20)
+
+    def get(self, operation: Operation) -> Operation:
+        row = self.view.get(Operation, operation.id)
+        assert row is not None
+        return row
 
     async def put(self, *rows: Object, remove: tuple[Object, ...] = ()) -> None:
         def write(tx: Transaction) -> None:
@@ -106,9 +150,8 @@ class Leader:
         await self.store.update(lambda tx: save_settings(tx, replace(get_settings(tx), **fields)))
 
     async def back_up(self, count: int = 1, *, check: bool = False) -> None:
-        request = RunBackupRequest(request_id="", check=check)
         for _ in range(count):
-            await self.store.update(lambda tx: api.run_backup(tx, request, self.env.ids.new_id))
+            await self.request(check=check)
             await asyncio.sleep(20)
 
     async def pass_full_hour(self) -> None:
@@ -140,8 +183,12 @@ def with_leader(body: Callable[[Leader], Awaitable[None]]) -> Callable[[], None]
         attributes = ((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),)
         description = replace(node().description, attributes=attributes)
         nodes = (node(name, description=description) for name in ("n1", "n2", "n3"))
-        await leader.put(*nodes, BackupDestination(id="s3"), *database(), volume(("db", 1, "n1")))
-        await body(leader)
+        with mock.patch.object(adapter, "ResticBackend", return_value=leader.backend):
+            leader.start()
+            await leader.put(
+                *nodes, BackupDestination(id="s3"), *database(), volume(("db", 1, "n1"))
+            )
+            await body(leader)
 
     return lambda: in_simulation(run, range(1))
 
@@ -323,7 +370,7 @@ async def test_one_owner_cannot_occupy_all_slots(leader: Leader) -> None:
         await leader.put(replace(row, owner=owner), *others, volume((name, 1, "n1"), name=name))
     await leader.back_up()
     volumes = {job.volume for job in leader.backend.jobs}
-    assert len(volumes) == runs.RUNS_LIMIT
+    assert len(volumes) == queue.RUNS_LIMIT
     assert volumes & {"c", "d"}
 
 
@@ -388,6 +435,9 @@ async def test_nothing_is_deleted_during_a_restore(leader: Leader) -> None:
 async def test_only_deployers_of_the_stack_see_command_output(leader: Leader) -> None:
     leader.backend.failing = {"after db"}
     await leader.back_up()
+    (operation,) = leader.view.all(Operation)
+    assert "'after' command failed" in operation.error
+    assert "task output" not in repr(operation)
     for role, stack, expected in (
         (UserRole.DEPLOYER, "shop", ["task output"]),
         (UserRole.VIEWER, "shop", [""]),
@@ -398,3 +448,97 @@ async def test_only_deployers_of_the_stack_see_command_output(leader: Leader) ->
         response = await api.list_backups(context, ListBackupsRequest())
         assert [row.error_detail for row in response.series] == expected
         assert len(response.backups) == len(response.uncovered) == len(expected)
+
+
+@with_leader
+async def test_canceled_backup_runs_after_and_is_not_retried(leader: Leader) -> None:
+    leader.backend.save_s = HOUR_S
+    await leader.put(*database(BackupSpec(policy=HOURLY)))
+    await leader.pass_full_hour()
+    (operation,) = claims.list_active(leader.view)
+    assert leader.health.is_running
+    await leader.cancel(operation)
+    await asyncio.sleep(3000)
+    assert leader.get(operation).phase is OperationPhase.CANCELED
+    assert leader.backend.steps == ["prepare", "before db", "save", "after db", "forget"]
+    assert not any(leader.backend.repositories.values())
+    assert [row.lock for row in leader.view.all(Volume)] == [None]
+    leader.backend.save_s = 1
+    await leader.pass_full_hour()
+    assert len(leader.backups) == 1
+
+
+@with_leader
+async def test_forced_cancellation_reports_the_skipped_command(leader: Leader) -> None:
+    leader.backend.save_s = HOUR_S
+    operation = await leader.request()
+    await asyncio.sleep(20)
+    await leader.cancel(operation, force=True)
+    assert "the 'after' command of db has not run" in leader.get(operation).warning
+
+
+@with_leader
+async def test_backup_that_waits_for_a_node_holds_nothing(leader: Leader) -> None:
+    await leader.put(volume(("db", 1, "n1"), ("db", 2, "n2")))
+    leader.disconnected = {"n1"}
+    await leader.back_up()
+    (waiting,) = claims.list_active(leader.view)
+    assert waiting.waiting_for is not None
+    assert (waiting.waiting_for.reason, waiting.claims) == (WaitReason.NODE, ())
+    assert len(leader.backups) == 1
+    await asyncio.sleep(120)
+    assert leader.get(waiting).error == "node n1 is not connected"
+
+
+@with_leader
+async def test_requests_share_a_backup_only_until_it_starts(leader: Leader) -> None:
+    running = await leader.request()
+    await asyncio.sleep(1)
+    queued = await leader.request()
+    assert (await leader.request()).id == queued.id != running.id
+    await asyncio.sleep(20)
+    assert len(leader.backups) == 2
+
+
+@with_leader
+async def test_backups_and_cleanups_wait_for_a_node_that_is_taken(leader: Leader) -> None:
+    await leader.back_up()
+    (series,) = leader.view.all(BackupSeries)
+    on_node = RepositoryLocation(destination="nodes", path="old", node_id=NodeId("n1"))
+    leader.backend.repositories["old"]["expired"] = FakeSnapshot("this-run")
+    held = replace(claims.on_node("n1", exclusive=True), is_granted=True)
+    other = Operation(id="other", kind=OperationKind.MOVE, claims=(held,))
+    with mock.patch.object(moves, "MOVE", mock.Mock(recheck_s=60, find_job=lambda step: None)):
+        await leader.put(other, replace(series, garbage=(BackupGarbage(repository=on_node),)))
+        await asyncio.sleep(20)
+        leader.disconnected = {"n1"}
+        operation = await leader.request()
+        await asyncio.sleep(600)
+        wait = leader.get(operation).waiting_for
+        assert wait is not None
+        assert wait.operation_id == other.id
+        assert leader.backend.repositories["old"]
+        leader.disconnected = set()
+        await leader.put(remove=(other,))
+    await asyncio.sleep(20)
+    assert leader.get(operation).phase is OperationPhase.COMPLETED
+    assert not leader.backend.repositories["old"]
+
+
+@with_leader
+async def test_backup_does_not_start_during_a_cleanup(leader: Leader) -> None:
+    await leader.back_up(2)
+    forgetting = asyncio.Event()
+
+    async def forget(*_: object) -> None:
+        forgetting.set()
+        await asyncio.sleep(100)
+
+    with mock.patch.object(leader.backend, "forget", forget):
+        await leader.request()
+        await forgetting.wait()
+        operation = await leader.request()
+        await asyncio.sleep(90)
+        assert leader.get(operation).phase is OperationPhase.QUEUED
+        await asyncio.sleep(20)
+        assert leader.get(operation).phase is OperationPhase.COMPLETED
