@@ -19,7 +19,7 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
     except client.WaitError as error:
         print(error)
         for service in cluster.stacks.why(stack.name).services:
-            print(service.summary)
+            print(f"{service.service}: {service.summary}")
             for finding in service.findings:
                 print("; ".join(filter(None, (f"  {finding.message}", finding.advice))))
         if stack.revision > 1 and not isinstance(error, client.RolledBack):

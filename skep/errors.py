@@ -23,6 +23,11 @@ class Rejected(Exception):
         super().__init__(message)
         self.field = field
 
+    @property
+    def problem(self) -> str:
+        """The message without the path of the field."""
+        return relabel_field(str(self), self.field, "")
+
 
 class BudgetExceeded(Rejected):
     """A request exceeded its time or memory limit. Retrying will not help."""
@@ -32,12 +37,20 @@ class Locked(Rejected):
     """The data is encrypted by autolock, and the unlock key has not been provided."""
 
 
+class PortClosed(Rejected):
+    """Nothing listens on the port of a task to which a connection is forwarded."""
+
+
 class Fatal(Exception):
     """An internal error. The actor that raised it must not continue with its current state."""
 
 
 class StreamBroken(Retryable):
     """A stream ended without being closed. The last frames may or may not have been delivered."""
+
+    def __init__(self, reason: str, *, peer: str = "") -> None:
+        super().__init__(f"{peer}: {reason}" if peer else reason)
+        self.reason = reason
 
 
 class ErrorKind(enum.Enum):
@@ -87,6 +100,17 @@ class Code(enum.Enum):
 NEEDS_IDENTITY = "needs-identity"
 """The error detail that is set when a server requires a client certificate and none was given."""
 
+FAILED_ADDRESS = "failed-address"
+"""The error detail that is set when a connection failed, rather than a handler. Its value is the
+peer's address, and is preserved when a manager forwards the error.
+"""
+
+NODE_NOT_CONNECTED = "node-not-connected"
+"""The error detail that is set when a request needs a node that has no session with the leader."""
+
+PORT_CLOSED = "port-closed"
+"""The error detail that is set when a task refused a forwarded connection."""
+
 DUPLICATE = "duplicate"
 """The error detail indicating that the calling machine is a duplicate of a node. Its value is
 `skep.domain.messages.joining.FORMER_NODE` if the machine previously acted as that node.
@@ -109,3 +133,19 @@ class CallError(Exception):
 def invalid_field(field: str, problem: str) -> Rejected:
     """Return a validation error for the spec field at the given path."""
     return Rejected(f"{field}: {problem}", field=field)
+
+
+def relabel_field(message: str, field: str, label: str) -> str:
+    """Return a validation error's message with `label`, or nothing, in place of its field's path.
+
+    Decide on the label using the error's `field`. A message that omits the path is unchanged.
+    """
+    problem = message.removeprefix(f"{field}: ") if field else message
+    return f"{label}: {problem}" if label and problem != message else problem
+
+
+def connection_error(
+    code: Code, address: str, reason: str, details: Mapping[str, str] | None = None
+) -> CallError:
+    """Return the error for a call that failed because of the connection to `address`."""
+    return CallError(code, f"{address}: {reason}", {**(details or {}), FAILED_ADDRESS: address})

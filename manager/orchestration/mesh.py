@@ -11,10 +11,10 @@ from skep.domain.base import NodeId, lookup, pairs, replace
 from skep.domain.mesh import has_family, shares_site, split_endpoint
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
-    NO_ENCRYPTION,
     WIREGUARD_KEY_ATTRIBUTE,
     Node,
     NodeDescription,
+    as_unavailable,
 )
 from skep.domain.rows.objects import Cluster
 from skep.manager.database.store.core.tables import View
@@ -39,9 +39,10 @@ def without_foreign_key(view: View, node: Node, reported: NodeDescription) -> No
         return reported
     attributes = dict(reported.attributes)
     del attributes[WIREGUARD_KEY_ATTRIBUTE]
-    attributes[ENCRYPTION_ATTRIBUTE] = (
-        f"{NO_ENCRYPTION}: node {owner.name} has the same WireGuard key; delete wireguard-key in "
-        "netproxy's state directory, and restart netproxy"
+    attributes |= as_unavailable(
+        ENCRYPTION_ATTRIBUTE,
+        f"node {owner.name} has the same WireGuard key; delete wireguard-key in "
+        "netproxy's state directory, and restart netproxy",
     )
     return replace(reported, attributes=pairs(attributes))
 

@@ -197,7 +197,7 @@ class ManagerNode:
             current_caller.set(replace(read_caller(stream.certificate), address=stream.peer))
         service = self._served
         if service.authorize is None or service.authenticate is None:
-            raise CallError(Code.UNAVAILABLE, "this manager is still starting; try again")
+            raise CallError(Code.UNAVAILABLE, "this manager is still starting")
         await service.authenticate()
         service.authorize(CALLS)
         # The other manager waits for this empty response before it sends calls.

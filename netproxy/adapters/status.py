@@ -8,7 +8,7 @@ from pathlib import Path
 
 from skep.api import codec
 from skep.domain.messages.attach import EXIT_REASON_FILE, GetStatusRequest, GetStatusResponse
-from skep.domain.wire_text import ALL_PORTS
+from skep.domain.messages.netproxy_errors import ErrorScope
 from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.netproxy.network.calls import SERVICE
 from skep.netproxy.network.node import NodeNetwork
@@ -17,15 +17,18 @@ from skep.runtime.env import Service
 
 def describe_status(progress: Progress, *, has_ingress_address: bool) -> GetStatusResponse:
     """Return whether the node is attached to the ingress network, and its remaining problems."""
+    problems = tuple(map(str, progress.errors))
     # Problems with one service, or with the host's firewall, leave the node usable.
-    blockers = [error for error in progress.errors if error.startswith(f"{ALL_PORTS}: network")]
+    blockers = [
+        str(error) for error in progress.errors if error.scope is ErrorScope.INGRESS_NETWORK
+    ]
     if not progress.is_connected:
         blockers.append("it cannot connect to a manager")
     elif not progress.applied_version:
-        blockers = [*progress.errors, "it has not received the cluster's state"]
+        blockers = [*problems, "it has not received the cluster's state"]
     elif not has_ingress_address:
         blockers.append("the node has no address on the ingress network")
-    return GetStatusResponse(waiting_for=next(iter(blockers), ""), problems=progress.errors)
+    return GetStatusResponse(waiting_for=next(iter(blockers), ""), problems=problems)
 
 
 def add_status_handler(calls: Service, progress: Progress, network: NodeNetwork) -> Service:

@@ -30,7 +30,7 @@ from skep.domain.messages.livemetrics import (
 )
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
-    NO_ENCRYPTION,
+    as_unavailable,
 )
 from skep.netproxy.linux.port_holders import port_holders
 from skep.netproxy.network.calls import SERVICE
@@ -53,7 +53,7 @@ def relay_notes() -> Pairs:
         remedy = "run netproxy as root, with --plane kernel"
     limitation = "in user space, which doesn't isolate networks; to isolate them"
     return (
-        (ENCRYPTION_ATTRIBUTE, f"{NO_ENCRYPTION}: the data plane runs in user space; {remedy}"),
+        *as_unavailable(ENCRYPTION_ATTRIBUTE, f"the data plane runs in user space; {remedy}"),
         (PLANE_NOTE, f"{limitation}, {remedy}"),
     )
 
@@ -125,19 +125,19 @@ class RouterPorts:
         self.on_starting: Callable[[tuple[int, ...]], Awaitable[None]] | None = None
         """Called with the ports of a router that is about to start."""
 
-    async def check(self, ports: Iterable[int]) -> str:
-        """Return an error message if the router cannot bind `ports`, or "" otherwise."""
+    async def check(self, ports: Iterable[int]) -> SetRouterPortsResponse:
+        """Return the conflicts that keep the router from binding `ports`."""
         if self._is_running():
-            return ""  # The worker is retrying a call after missing the response.
+            # The worker is retrying a call after missing the response.
+            return SetRouterPortsResponse()
         requested = tuple(ports)
         self._reserver.retain(requested, self._granted())
-        conflicts = [
-            f"port {port}: {reason}" for port in requested if (reason := self._conflict(port))
-        ]
+        conflicts = {port: reason for port in requested if (reason := self._conflict(port))}
         await self._reserver.save()
         if requested and not conflicts and self.on_starting is not None:
             await self.on_starting(requested)
-        return "; ".join(conflicts)
+        problem = "; ".join(f"port {port}: {reason}" for port, reason in conflicts.items())
+        return SetRouterPortsResponse(problem=problem, held_ports=tuple(conflicts))
 
     def _conflict(self, port: int) -> str:
         """Return an error message if `port` is reserved for another process, or "" otherwise."""
@@ -160,6 +160,6 @@ def add_router_ports_handler(calls: Service, ports: RouterPorts) -> Service:
 
     async def handle(data: bytes) -> bytes:
         asked = codec.decode(SetRouterPortsRequest, data)
-        return codec.encode(SetRouterPortsResponse(problem=await ports.check(asked.ports)))
+        return codec.encode(await ports.check(asked.ports))
 
     return Service({**calls.calls, f"{SERVICE}/SetRouterPorts": handle}, calls.streams)

@@ -9,8 +9,8 @@ from typing import Protocol
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.rows.datapaths import PathReport, PathSuspects
-from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
@@ -45,7 +45,7 @@ class Network(Protocol):
     def paths(self) -> Paths:
         """The monitor of the node's data paths."""
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Apply a snapshot and return any errors, with the guarantees of `Dataplane.apply`."""
 
     async def diagnose(self, question: NetworkQuery) -> Diagnosis:
@@ -56,21 +56,6 @@ class Network(Protocol):
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         """Set the IDs of the lost nodes. `node_ids` is None if no manager is reachable."""
-
-
-def mark_all_ports(problems: Iterable[str], *prefixes: str) -> tuple[str, ...]:
-    """Prefix error messages to indicate that they affect every published port on the node.
-
-    Only errors that start with one of `prefixes` are changed, or all errors if no prefixes are
-    given. See `skep.domain.messages.endpoints.NetproxyApplied`.
-    """
-    marker = f"{ALL_PORTS}: "
-    return tuple(
-        marker + problem
-        if problem.startswith(prefixes or "") and not problem.startswith(marker)
-        else problem
-        for problem in problems
-    )
 
 
 class Connections(Protocol):
@@ -110,7 +95,7 @@ class Dataplane(Protocol):
     def addressing(self) -> Addressing:
         """The addressing scheme used for DNS records on this node."""
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Configure the data plane to serve the services in a snapshot.
 
         After this returns, no new connection reaches a task that is missing from the snapshot, even
@@ -118,7 +103,7 @@ class Dataplane(Protocol):
         retries whatever failed.
 
         Returns:
-            A human-readable message for each part that could not be applied.
+            An error for each part that could not be applied.
 
         Raises:
             Retryable: New connections might still reach a removed task.
@@ -162,7 +147,7 @@ class Dataplane(Protocol):
             TimeoutError: The connection was not established within `deadline_s`.
         """
 
-    async def differences(self) -> tuple[str, ...]:
+    async def differences(self) -> tuple[NetproxyError, ...]:
         """Describe how the actual state differs from the applied state."""
 
     def facts(self) -> tuple[str, ...]:

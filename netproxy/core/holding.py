@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 from skep.domain.base import TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.netproxy.core.snapshot import ClusterSnapshot
 
 HOLDER_ID = TaskId("holder")
@@ -51,5 +52,5 @@ class Holder(Protocol):
         """Prepare the namespaces of these tasks, and release those of all other tasks."""
 
     @property
-    def errors(self) -> tuple[str, ...]:
+    def errors(self) -> tuple[NetproxyError, ...]:
         """What the last calls failed to set up. The next calls retry it."""

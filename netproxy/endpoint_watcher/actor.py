@@ -23,10 +23,11 @@ from skep.domain.messages.endpoints import (
     NetproxyMessage,
     NetworkQuery,
 )
+from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 from skep.domain.messages.sleep import ActivityReport
 from skep.domain.rows.datapaths import PathReport, PathSuspects
 from skep.errors import DUPLICATE, CallError, Code, Rejected, Retryable, StreamBroken
-from skep.netproxy.core.dataplane import Network, mark_all_ports
+from skep.netproxy.core.dataplane import Network
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.core import endpoints, selector
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
@@ -129,7 +130,7 @@ class Progress:
     is_connected: bool = False
     is_duplicate: bool = False
     """Whether a manager has rejected this machine as a copy of its node since the last frame."""
-    errors: tuple[str, ...] = ()
+    errors: tuple[NetproxyError, ...] = ()
     streams: int = 0
     activity: ActivityReport = field(default_factory=ActivityReport)
     """The connection holder's latest report. Send `ActivityChanged` after setting it."""
@@ -268,7 +269,7 @@ class EndpointWatcher(Actor[Message]):
             errors = await self._network.apply(snapshot)
         except Retryable as error:
             # Any published port might still route to stopped tasks.
-            errors, is_applied = mark_all_ports((str(error),)), False
+            errors, is_applied = (all_ports_error(str(error)),), False
         return endpoints.PlaneApplied(self.env.now(), snapshot.version, errors, is_applied)
 
     def _update_progress(self) -> None:
@@ -277,7 +278,7 @@ class EndpointWatcher(Actor[Message]):
         progress.applied_version = table.applied_version
         for error in table.errors:
             if error not in progress.errors:
-                log.error("apply=incomplete version=%d why=%r", table.held.version, error)
+                log.error("apply=incomplete version=%d why=%r", table.held.version, str(error))
         progress.errors = table.errors
 
     def _schedule(
@@ -383,7 +384,7 @@ class EndpointWatcher(Actor[Message]):
             diagnosis,
             held_version=table.held.version,
             applied_version=table.applied_version,
-            problems=table.errors,
+            problems=tuple(map(str, table.errors)),
         )
         self._send(NetproxyMessage(diagnosis=diagnosis))
 

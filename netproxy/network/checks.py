@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from skep.domain.base import NodeId
+from skep.domain.messages.netproxy_errors import NetproxyError, node_error
 from skep.domain.spec.service import PortMode, Protocol
 from skep.errors import Retryable
 from skep.netproxy.core.dataplane import Dataplane
@@ -40,7 +41,7 @@ class DriftChecker:
         self._plane = plane
         self._has_changed = asyncio.Event()
         self._regular_at: float | None = None
-        self.drift: tuple[str, ...] = ()
+        self.drift: tuple[NetproxyError, ...] = ()
         self.on_drift_changed: Callable[[], None] = lambda: None
 
     def request_check(self) -> None:
@@ -68,7 +69,7 @@ class DriftChecker:
             self._has_changed.clear()
             await self._env.clock.sleep(QUIET_S)
 
-    async def run(self, repair: Callable[[], Awaitable[tuple[str, ...]]]) -> None:
+    async def run(self, repair: Callable[[], Awaitable[tuple[NetproxyError, ...]]]) -> None:
         """Detect drift, repair it, and check again.
 
         Args:
@@ -80,14 +81,14 @@ class DriftChecker:
         drift = await self._plane.differences()
         for difference in drift:
             if difference not in self.drift:
-                log.warning("difference=%r", difference)
+                log.warning("difference=%r", str(difference))
         if drift:
             try:
                 problems = await repair()
             except Retryable as error:
-                problems = (str(error),)
+                problems = (node_error(str(error)),)
             for problem in problems:
-                log.error("audit=incomplete why=%r", problem)
+                log.error("audit=incomplete why=%r", str(problem))
             drift = await self._plane.differences()
         is_new = set(drift) != set(self.drift)
         self.drift = drift

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 from skep.domain.base import ServiceId, TaskId
 from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.netproxy.core.dataplane import AttachResult
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.holding import Holder, LocalTask
@@ -24,7 +25,7 @@ class LazyHolder:
         self._services: Mapping[ServiceId, ServiceEndpoints] = {}
 
     @property
-    def errors(self) -> tuple[str, ...]:
+    def errors(self) -> tuple[NetproxyError, ...]:
         return () if self._holder is None else self._holder.errors
 
     async def divert(self, snapshot: ClusterSnapshot) -> ClusterSnapshot:

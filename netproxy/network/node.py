@@ -24,6 +24,7 @@ from skep.domain.messages.endpoints import (
     NetworkQuery,
     RouterFiles,
 )
+from skep.domain.messages.netproxy_errors import NetproxyError, node_error, service_error
 from skep.domain.messages.preflight import ExchangeResult, ProbeExchange
 from skep.domain.rows.datapaths import PathCheck
 from skep.errors import CallError, Code, Rejected, Retryable
@@ -142,7 +143,7 @@ class NodeNetwork:
         self.on_router_files: Callable[[RouterFiles], None] = lambda files: None
         self.on_lost_nodes: Callable[[Collection[NodeId]], None] = lambda node_ids: None
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Apply a snapshot to the data plane and DNS, with the guarantees of `Dataplane.apply`."""
         async with self._lock:
             self._received_networks = snapshot.networks
@@ -172,7 +173,9 @@ class NodeNetwork:
                 raise dns_result
             if isinstance(plane_result, Retryable):
                 raise plane_result
-            dns_errors = (f"names: {scope}: {reason}" for scope, reason in dns_result.items())
+            dns_errors = (
+                node_error(f"names: {scope}: {reason}") for scope, reason in dns_result.items()
+            )
             self.checks.request_check()
             errors = tuple(
                 dict.fromkeys((*problems, *dns_errors, *plane_result, *self.checks.drift))
@@ -320,7 +323,7 @@ class NodeNetwork:
             result = await self.run_exchange(question.exchange) if self.run_exchange else None
             return Diagnosis(query_id=question.id, node_id=self._node_id, exchange=result)
         async with self._lock:
-            differences = await self._plane.differences()
+            differences = tuple(map(str, await self._plane.differences()))
         if differences:
             self.checks.request_check()
         name_result, paths = None, PathCheck()
@@ -373,7 +376,7 @@ class NodeNetwork:
         for task_id in task_ids:
             self._leaving.pop(task_id, None)
 
-    async def _reattach(self) -> tuple[str, ...]:
+    async def _reattach(self) -> tuple[NetproxyError, ...]:
         """Reattach the tasks saved by a previous process.
 
         Failures are retried on the next `apply`.
@@ -387,7 +390,7 @@ class NodeNetwork:
             except (Retryable, ValueError) as error:
                 # A corrupt file may still decode but contain an invalid address.
                 name = attached.request.service_name
-                problems.append(f"{name}: failed to attach task {task_id}: {error}")
+                problems.append(service_error(name, f"failed to attach task {task_id}: {error}"))
         return tuple(problems)
 
     async def _await_networks(self, request: AttachRequest) -> None:

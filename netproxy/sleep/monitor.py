@@ -14,6 +14,7 @@ import msgspec
 
 from skep.domain.base import SECOND_NS, NetworkId, NodeId, ServiceId, TaskId
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError, service_error
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity, TaskActivity
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.deltamap import changed
@@ -112,9 +113,9 @@ class SleepMonitor:
         self._env.spawn("sleep/reports", self._report_forever())
 
     @property
-    def errors(self) -> tuple[str, ...]:
+    def errors(self) -> tuple[NetproxyError, ...]:
         return tuple(
-            f"{sleeper.gate.service.name}: cannot hold connections: {error}"
+            service_error(sleeper.gate.service.name, f"cannot hold connections: {error}")
             for service_id, sleeper in self._sleepers.items()
             if (error := sleeper.error or self._task_errors.get(service_id))
         )

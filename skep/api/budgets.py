@@ -138,7 +138,10 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "container_id": WORD,
         "volumes": Budget(length=8 * KIB, items=256, total=64_000),
     },
-    "Cause": {"details": Budget(length=8 * KIB, items=32, total=8000)},
+    "Cause": {
+        "details": Budget(length=8 * KIB, items=32, total=8000),
+        "data_node_ids": Budget(length=1 * KIB, items=32, total=8000),
+    },
     "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
     "PathResponse": {
         "request_id": WORD,
@@ -203,7 +206,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ActivityReport": {"services": Budget(items=REPORTED_SERVICES_LIMIT)},
     "ServiceActivity": {"service_id": WORD, "tasks": Budget(items=REPORTED_TASKS_LIMIT)},
     "TaskActivity": {"task_id": WORD},
-    "NetproxyApplied": {"errors": LINES},
+    "NetproxyApplied": {"errors": Budget(items=LINES.items)},
+    "NetproxyError": {"message": TEXT, "service_name": WORD},
     "PathReport": {"failures": Budget(items=REPORTED_FAILURES_LIMIT)},
     "PathCheck": {
         "results": Budget(items=CHECKED_PATHS_LIMIT),

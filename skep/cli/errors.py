@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import enum
-import re
 
-from skep.errors import ErrorKind, Locked, OperationError, Rejected
+from skep.errors import ErrorKind, Locked, OperationError, Rejected, relabel_field
 
 
 class Exit(enum.IntEnum):
@@ -92,11 +91,19 @@ def as_failure(error: BaseException) -> Failure | None:
     return None
 
 
+def failure_with_message(error: Exception, message: str) -> Failure:
+    """Return the failure for a client error, with a reworded message."""
+    failure = as_failure(error)
+    assert failure is not None, error
+    return Failure(_with_hint(message, error), failure.code)
+
+
 def _with_hint(text: str, error: BaseException) -> str:
     from skep.client import errors
 
     # Request field paths are not meaningful to users.
-    text = re.sub(r"^spec\.(?:name: )?", "", text)
+    field = error.field if isinstance(error, errors.ClientError | Rejected) else ""
+    text = relabel_field(text, field, "" if field == "spec.name" else field.removeprefix("spec."))
 
     advice: dict[type[BaseException], str] = {
         errors.Unavailable: (

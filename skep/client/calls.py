@@ -24,7 +24,6 @@ from skep.client.errors import (
     Unavailable,
     from_call,
 )
-from skep.domain import wire_text
 from skep.domain.base import Struct
 from skep.domain.messages.control import (
     GetClusterRequest,
@@ -33,7 +32,7 @@ from skep.domain.messages.control import (
     RemoveRequest,
     RemoveResponse,
 )
-from skep.errors import NEEDS_IDENTITY, CallError, Code, Rejected
+from skep.errors import FAILED_ADDRESS, NEEDS_IDENTITY, CallError, Code, Rejected
 from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Stream
 
@@ -290,17 +289,14 @@ def explain_unavailability(
     `failures` maps each address to its last error. An error from a manager is preferred over a
     connection error, even if it is older. Both strings are empty if no manager responded.
     """
-    responded = {
-        at: e for at, e in failures.items() if not wire_text.is_transport_error(e.message, at)
-    }
+    responded = {at: e for at, e in failures.items() if e.details.get(FAILED_ADDRESS) != at}
     if not responded:
         return "", ""
     at, error = next(reversed(responded.items()))
-    message = error.message.removesuffix(wire_text.TRY_AGAIN)
-    for manager in managers:
-        if wire_text.is_transport_error(error.message, manager):
-            # The manager failed to forward the call. The raw network error would not help the user.
-            message = f"cannot reach the last known leader {manager}"
+    message = error.message
+    if (leader := error.details.get(FAILED_ADDRESS)) in managers:
+        # The manager failed to forward the call. The raw network error would not help the user.
+        message = f"cannot reach the last known leader {leader}"
     reason = f"{at} is reachable, but {message}"
     unreachable = _unreachable(managers, failures)
     if unreachable:
@@ -318,5 +314,5 @@ def _unreachable(managers: Sequence[str], failures: Mapping[str, CallError]) -> 
     return [
         address
         for address in managers
-        if address in failures and wire_text.is_transport_error(failures[address].message, address)
+        if address in failures and failures[address].details.get(FAILED_ADDRESS) == address
     ]

@@ -27,6 +27,7 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import PROCESS, FailureAction, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import state
+from skep.explain.conditions import describe_status
 from skep.explain.text import format_time
 from skep.runtime.env import Clock
 
@@ -337,7 +338,9 @@ def _eviction_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
         return f"{task.name} has no replacement yet"
     latest = max(replacements, key=lambda candidate: (candidate.created_at_ns, candidate.id))
     detail = (
-        f": {latest.status.message}" if latest.node_id is None and latest.status.message else ""
+        f": {describe_status(latest.status)}"
+        if latest.node_id is None and describe_status(latest.status)
+        else ""
     )
     return f"{task.name} is waiting for its replacement ({latest.status.state.value}{detail})"
 

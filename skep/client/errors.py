@@ -19,14 +19,14 @@ class ClientError(Exception):
         self.message = message
         self.details = dict(details or {})
 
+    @property
+    def field(self) -> str:
+        """The path of the offending field, such as "spec.ports[0].target", or an empty string."""
+        return self.details.get("field", "")
+
 
 class InvalidArgument(ClientError):
     """The request is invalid. `field` identifies the invalid field, if known."""
-
-    @property
-    def field(self) -> str:
-        """The path of the invalid field, such as "spec.ports[0].target", or an empty string."""
-        return self.details.get("field", "")
 
 
 class NotFound(ClientError):

@@ -289,7 +289,9 @@ class Stacks(StackLifecycle):
                 is_dirty=checkout.is_dirty,
             )
         except ClientError as error:
-            raise type(error)(with_file_location(error.message, stack), error.details) from None
+            raise type(error)(
+                with_file_location(error.message, error.field, stack), error.details
+            ) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
         for note in response.image_notes:
@@ -357,7 +359,9 @@ class Stacks(StackLifecycle):
                 preview=preview_spec,
             )
         except ClientError as error:
-            raise type(error)(with_file_location(error.message, stack), error.details) from None
+            raise type(error)(
+                with_file_location(error.message, error.field, stack), error.details
+            ) from None
 
     async def _read_files(self, sources: Sources, allow: Sequence[str]) -> ParsedStack:
         """Parse stack files for this cluster's engines."""

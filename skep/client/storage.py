@@ -46,6 +46,7 @@ from skep.domain.messages.files import (
 from skep.domain.rows.pool import EnableStorageRequest, GetStorageRequest, StorageView
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSpec
+from skep.errors import relabel_field
 
 
 class Configs(ResourceClient):
@@ -553,15 +554,14 @@ async def write_files(
 @contextlib.contextmanager
 def _errors_at(kind: str, index: int) -> Iterator[None]:
     """Rewrite the field "spec" in errors to the item's position, such as "configs[2]"."""
-
-    def rewrite(text: str) -> str:
-        return re.sub(r"^spec\b", f"{kind}[{index}]", text)
-
     try:
         yield
     except ClientError as error:
-        details = {key: rewrite(value) for key, value in error.details.items()}
-        raise type(error)(rewrite(error.message), details) from None
+        if not error.field:
+            raise
+        field = re.sub(r"^spec\b", f"{kind}[{index}]", error.field)
+        message = relabel_field(error.message, error.field, field)
+        raise type(error)(message, error.details | {"field": field}) from None
 
 
 def _rename_reference(reference: FileReference, names: dict[str, str]) -> FileReference:

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from skep.domain.base import MAX_TIME_NS, SECOND_NS
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.wire_text import ENGINE_SHUTDOWN
 
 # Crashes in one slot that make a crash loop.
 LOOP_CRASHES = 3
@@ -157,7 +157,8 @@ def is_crash(spec: ServiceSpec, task: Task) -> bool:
         return False
     if status.state is TaskState.COMPLETE:
         return bool(spec.ports or spec.routes)
-    is_interrupted = status.exit_code is None or ENGINE_SHUTDOWN in status.error
+    code = None if status.cause is None else status.cause.code
+    is_interrupted = status.exit_code is None or code is ProblemCode.INTERRUPTED
     return status.state is TaskState.FAILED and not is_interrupted and task.lost_at_ns is None
 
 

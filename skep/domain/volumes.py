@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from skep.domain import wire_text
 from skep.domain.base import Pairs, lookup, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.options.templates import TemplateValues, expand_name
-from skep.domain.rows.nodes import Node, NodeDescription
+from skep.domain.rows.nodes import UNAVAILABLE, Node, NodeDescription, unavailable_reason
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import RunSpec, ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
@@ -16,10 +15,8 @@ from skep.errors import Rejected
 
 STORAGE_ATTRIBUTE = "storage."
 """Prefix of the node attribute that reports support for a volume driver, whose name follows. The
-value is "ready", or `NOT_READY` followed by a colon and the reason.
+value is "ready", or `UNAVAILABLE`.
 """
-
-NOT_READY = "none"
 
 # Drivers that keep data on the node that created the volume. Other drivers are assumed to share
 # data between nodes, as most do.
@@ -73,13 +70,12 @@ def can_use(attributes: Pairs, driver: str) -> bool:
     if driver in _NODE_DRIVERS:
         return True
     value = lookup(attributes, STORAGE_ATTRIBUTE + driver)
-    return driver != SHARED if value is None else wire_text.split_attribute(value)[0] != NOT_READY
+    return driver != SHARED if value is None else value != UNAVAILABLE
 
 
 def shared_storage_problem(attributes: Pairs) -> str:
     """Return why a node cannot use shared volumes, or "" if it reports no problem."""
-    state, reason = wire_text.split_attribute(lookup(attributes, STORAGE_ATTRIBUTE + SHARED) or "")
-    return reason if state == NOT_READY else ""
+    return unavailable_reason(attributes, STORAGE_ATTRIBUTE + SHARED)
 
 
 def is_templated_shared_volume(mount: Mount) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import TaskReason
 from skep.explain.advice import Advice
 from skep.explain.text import format_duration, short_id
 
@@ -24,7 +25,8 @@ def with_check_error(
     if problem is None:
         return f"task {short_id(task.id)} keeps running, but its {error}", _ADVICE
     message, advice = problem
-    return problem if error in message else (f"{message}; its {error}", advice)
+    is_reported = task is history[-1] and task.status.reason is TaskReason.CHECK_NOT_STARTED
+    return problem if is_reported else (f"{message}; its {error}", advice)
 
 
 def describe_replacement(task: Task, now_ns: int) -> str:

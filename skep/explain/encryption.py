@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from skep.domain import wire_text
-from skep.domain.base import lookup
 from skep.domain.options.constraints import is_met, parse_constraint
-from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, NO_ENCRYPTION, Availability, Node
+from skep.domain.rows.nodes import (
+    ENCRYPTION_ATTRIBUTE,
+    Availability,
+    Node,
+    unavailable_reason,
+)
 from skep.domain.rows.objects import Network
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.text import printable
@@ -19,9 +22,7 @@ REASON_LIMIT = 400
 def describe_missing_encryption(nodes: Iterable[Node]) -> str:
     """Return the reason and remedy that the first node without encryption reports, or ""."""
     for node in sorted(nodes, key=lambda node: node.name):
-        attribute = lookup(node.description.attributes, ENCRYPTION_ATTRIBUTE) or ""
-        state, reason = wire_text.split_attribute(attribute)
-        if state == NO_ENCRYPTION and reason:
+        if reason := unavailable_reason(node.description.attributes, ENCRYPTION_ATTRIBUTE):
             return f"on {node.name}, {printable(reason[:REASON_LIMIT])}"
     return ""
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from skep.domain import wire_text
 from skep.domain.messages.history import Annotation, GetHistoryResponse
 from skep.explain.advice import logs_command, rollback_command
 from skep.explain.releases import MIN_ERROR_RATIO, MIN_ERRORS, REGRESSION_FACTOR
+from skep.explain.series import describe_release
 from skep.explain.services import Observation
 
 # The periods in which errors are reported. The longer one applies if the shorter has few requests.
@@ -78,12 +78,12 @@ def _describe_origin(
     start_s = earlier[-1].at_s + history.step_s if earlier else 0
     before = _count(history, host, start_s, release.at_s - history.step_s + 1)
     since = _count(history, host, release.at_s, math.inf)
-    is_first = release.text == wire_text.revision_annotation(1)
+    is_first = release.revision == 1
     began_later = since.ratio * REGRESSION_FACTOR < ratio
     if is_first or began_later or ratio < REGRESSION_FACTOR * before.ratio:
         return ""
     comparison = f", up from {before.ratio:.1%}" if before.requests else ""
-    return f" with {wire_text.annotated_revision(release.text)}{comparison}"
+    return f" with {describe_release(release)}{comparison}"
 
 
 def _count(history: GetHistoryResponse, host: str, start_s: int, end_s: float) -> _Counts:

@@ -82,7 +82,7 @@ def diagnose(inputs: DiagnosisInput) -> Diagnosis:
     return Diagnosis(
         service=inputs.name,
         is_healthy=not findings and not is_failed,
-        summary=f"{inputs.name}: {status}",
+        summary=status,
         findings=render_findings(findings, inputs.cli_flags),
     )
 

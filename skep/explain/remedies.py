@@ -67,6 +67,8 @@ _REMEDIES = {
 # Problems that occur after the process has started, so it may have written logs.
 _STARTED_CODES = (
     ProblemCode.OTHER,
+    ProblemCode.INTERRUPTED,
+    ProblemCode.HELD,
     ProblemCode.NO_HEALTH_PROGRAM,
     ProblemCode.OUT_OF_MEMORY,
     ProblemCode.OUT_OF_PROCESSES,

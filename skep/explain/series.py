@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from skep.domain.messages.history import Series
+from skep.domain.messages.history import Annotation, Series
 from skep.explain.text import data_size
 
 _BARS = "▁▂▃▄▅▆▇█"
@@ -38,6 +38,11 @@ def group_by_name(curves: Iterable[Series]) -> dict[str, dict[str, Sequence[floa
     for curve in curves:
         grouped.setdefault(curve.name, {})[curve.measure] = curve.points
     return grouped
+
+
+def describe_release(annotation: Annotation) -> str:
+    """Name a rollout or rollback by its revision, or by its kind if the revision is redacted."""
+    return f"revision {annotation.revision}" if annotation.revision else annotation.kind
 
 
 def has_other_protocols(protocols: Iterable[Series]) -> bool:

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from skep.domain import wire_text
 from skep.domain.base import NodeId, lookup
 from skep.domain.ingress import survives_drain
 from skep.domain.members import find_leader
@@ -172,7 +171,7 @@ def group_findings(verdicts: Iterable[tuple[str, slots.SlotProblem | None]]) -> 
 
 def lines(diagnosis: Diagnosis) -> list[str]:
     """Format a diagnosis as a summary line followed by its findings."""
-    output = [diagnosis.summary]
+    output = [f"{diagnosis.service}: {diagnosis.summary}"]
     width = max((len(finding.subject) for finding in diagnosis.findings), default=0)
     for finding in diagnosis.findings:
         output.append(f"  {finding.subject.ljust(width)}  {finding.message}")
@@ -186,12 +185,12 @@ def lines(diagnosis: Diagnosis) -> list[str]:
 
 def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
     view, service = inputs.view, inputs.service
-    text = f"{inputs.name}: {view.running} of {view.desired} running, revision {service.revision}"
+    text = f"{view.running} of {view.desired} running, revision {service.revision}"
     if not view.desired:
         is_global = service.spec.mode is ServiceMode.GLOBAL
         state_text = "no eligible nodes" if is_global else "scaled to 0"
         state_text = "sleeping" if service.is_sleeping else state_text
-        text = f"{inputs.name}: {state_text}, revision {service.revision}"
+        text = f"{state_text}, revision {service.revision}"
     if is_healthy:
         update = service.update
         if update is not None and update.finished_at_ns is not None:
@@ -224,7 +223,7 @@ def _diagnose_removal(inputs: DiagnosisInput) -> Diagnosis:
     return Diagnosis(
         service=inputs.name,
         is_healthy=False,
-        summary=f"{inputs.name}: being removed",
+        summary="being removed",
         findings=render_findings([finding], inputs.cli_flags),
     )
 
@@ -538,7 +537,7 @@ def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
             what = f"unresponsive ({node.message}); {tasks}"
             advice = as_advice("check the machine and its network")
         elif node.description.disk_problem:
-            what = f"{wire_text.without_advice(node.description.disk_problem)}; {tasks}"
+            what = f"{node.description.disk_problem}; {tasks}"
             advice = as_advice(
                 "free up disk space; until then, tasks on this node cannot start or stop"
             )

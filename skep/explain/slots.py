@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from skep.domain import wire_text
 from skep.domain.base import NodeId, replace
 from skep.domain.ingress import survives_drain
 from skep.domain.members import drain_timeout_ns
@@ -15,7 +14,7 @@ from skep.domain.rows.nodes import (
     NodeState,
 )
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.problems import ProblemCode
+from skep.domain.rows.problems import Cause, ProblemCode, TaskReason
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, UpdateOrder
 from skep.domain.storage import has_writable_storage
@@ -30,6 +29,7 @@ from skep.explain.advice import (
     rollback_command,
 )
 from skep.explain.checks import describe_replacement, with_check_error
+from skep.explain.conditions import describe_delay, describe_status, omits_exit_code
 from skep.explain.encryption import describe_missing_encryption
 from skep.explain.text import format_duration, format_time, pluralize, short_id, times
 
@@ -215,7 +215,7 @@ def _diagnose_unready(
     what: str, task: Task, service: Service, nodes: Mapping[NodeId, Node]
 ) -> SlotProblem:
     """Diagnose a task that fails its readiness check."""
-    output = task.status.message.removeprefix("not ready: ")
+    output = task.status.message
     return (
         f"{_task_text(task, nodes)} {what} ({output}); it keeps running but receives no traffic",
         "check what its readiness check depends on, and the logs: " + logs_command(service.name),
@@ -310,13 +310,15 @@ def _diagnose_starting(
         what, advice = _diagnose_unready(what, task, service, nodes)
     elif task.status.state is TaskState.STARTING and has_health_check:
         what = f"{_task_text(task, nodes)} started {since} ago and is not healthy yet"
-        if task.status.message not in ("", TaskState.STARTING.value):
-            what += f": {task.status.message}"
+        if delay := describe_delay(task.status):
+            what += f": {delay}"
     else:
-        state, message = task.status.state.value, task.status.message
-        reason = f": {message}" if message not in ("", state) else ""
+        state, message = task.status.state.value, describe_delay(task.status)
+        reason = f": {message}" if message else ""
         what = f"{_task_text(task, nodes)} has been {state} for {since}{reason}"
-    if (problem := _engine_problem(task, service, nodes)) and problem not in what:
+    # A task that cannot reach its engine reports that itself.
+    is_retrying = task.status.reason is TaskReason.RETRYING
+    if not is_retrying and (problem := _engine_problem(task, service, nodes)):
         what += f"; {problem}"
     if retained is not None:
         what += f"; {_task_text(retained, nodes)} is still running"
@@ -392,7 +394,9 @@ def _with_failure_count(
     if service.previous_revision is not None and not _ever_ran(history, revision):
         rollback = f"to roll back to revision {service.previous_revision}"
         steps.append(f"{rollback}: " + rollback_command(service.name))
-    if wire_text.without_attempts(exit_reason) not in message:
+    # The caller already describes the slot's last task, which may be retrying after the same error.
+    is_repeated = last.status.reason is TaskReason.RETRYING and last.status.cause == cause
+    if not (last is failed[-1] or is_repeated):
         failures += f", last error: {exit_reason}"
     return f"{message}; {failures}", join(steps)
 
@@ -405,18 +409,27 @@ def _diagnose_pending(
     task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> SlotProblem:
     since = format_duration(now_ns - (task.status.since_ns or task.created_at_ns))
-    reason = task.status.error or task.status.message or "not processed by the managers yet"
+    reason = (
+        task.status.error or describe_status(task.status) or "not processed by the managers yet"
+    )
     if task.status.state is TaskState.NEW:
         return f"waiting for address and port allocation for {since}: {reason}", ""
     failed_filters = _failed_filters(task)
     advice = [
         text for name, text in _filter_advice(service, nodes).items() if name in failed_filters
     ]
-    down = [node.name for node in nodes.values() if node.state is NodeState.DOWN]
-    if wire_text.is_data_unavailable(reason, down):
+    if _is_data_unavailable(task.status.cause, nodes):
         recover = command(f"skep service recover {task.as_origin().service_name}")
         advice.append("to see the backups and continue on another node: " + recover)
     return f"pending for {since}: {reason}", join(advice)
+
+
+def _is_data_unavailable(cause: Cause | None, nodes: Mapping[NodeId, Node]) -> bool:
+    """Return whether a pending task's data is lost, or on a node that is down."""
+    if cause is None:
+        return False
+    holders = (nodes.get(node_id) for node_id in cause.data_node_ids)
+    return cause.is_data_lost or any(node and node.state is NodeState.DOWN for node in holders)
 
 
 def _failed_filters(task: Task) -> Collection[str]:
@@ -522,8 +535,5 @@ def _exit_reason(task: Task) -> str:
     status = task.status
     code = "" if status.exit_code is None else f"exit code {status.exit_code}"
     if not status.error:
-        return code or status.message or status.state.value
-    has_exit_code = status.exit_code is None or wire_text.mentions_exit_code(
-        status.error, status.exit_code
-    )
-    return status.error if has_exit_code else f"{status.error} ({code})"
+        return code or describe_status(status) or status.state.value
+    return f"{status.error} ({code})" if omits_exit_code(status) else status.error

@@ -9,12 +9,11 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from skep.domain import wire_text
 from skep.domain.messages.history import Annotation, GetHistoryResponse, Series
 from skep.domain.rows.nodes import Node
 from skep.explain.advice import command, restart_command, rollback_command
 from skep.explain.failing_requests import find_failing_requests
-from skep.explain.series import current_value, format_value, group_by_name
+from skep.explain.series import current_value, describe_release, format_value, group_by_name
 from skep.explain.services import Observation
 from skep.explain.text import join_names
 
@@ -101,7 +100,7 @@ def _find_regression(
         format_value(curve.measure, new_median),
         format_value(curve.measure, old_median),
     )
-    revision = wire_text.annotated_revision(last.text)
+    revision = describe_release(last)
     if curve.measure == "cpu":
         message = f"CPU usage rose from {old_text} to {new_text} CPUs with {revision}"
         about = "CPU"

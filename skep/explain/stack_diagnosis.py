@@ -64,7 +64,7 @@ def explain(
             and all(finding.subject == "update" for finding in diagnosis.findings)
         )
     ]
-    summary = f"{stack.name}: revision {stack.revision}, {_counts(view)}"
+    summary = f"revision {stack.revision}, {_counts(view)}"
     if view.waiting and view.causes:
         summary += f"; blocked by {' and '.join(view.causes)}"
     if watching := describe_watch(stack, now_ns):
@@ -81,7 +81,7 @@ def explain(
 def stack_lines(diagnosis: StackDiagnosis) -> list[str]:
     """Format a stack's diagnosis as lines of text."""
     stack_part = Diagnosis(
-        service="",
+        service=diagnosis.stack,
         is_healthy=diagnosis.is_healthy,
         summary=diagnosis.summary,
         findings=diagnosis.findings,

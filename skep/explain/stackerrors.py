@@ -6,9 +6,10 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from skep.errors import relabel_field
 from skep.stackfile import ParsedStack
 
-# Manager errors start with the path of a request field, which does not appear in the file.
+# The path of a request field does not appear in the file.
 _FIELD = re.compile(
     r"(?:spec\.)?(?P<kind>service|network|config|secret)s\[(?P<number>[0-9]+)\]"
     r"(?:\.name|\.ports\[[0-9]+\]\.published|\.task\.networks\[[0-9]+\]\.network"
@@ -16,9 +17,9 @@ _FIELD = re.compile(
 )
 
 
-def with_file_location(message: str, stack: ParsedStack) -> str:
+def with_file_location(message: str, field: str, stack: ParsedStack) -> str:
     """Replace the request field path in a manager's error with its location in the stack files."""
-    match = _FIELD.match(message)
+    match = _FIELD.match(field)
     if match is None:
         return message
     objects: Mapping[str, Sequence[Any]] = {
@@ -36,5 +37,5 @@ def with_file_location(message: str, stack: ParsedStack) -> str:
         # Report an unknown config or secret at the line that references it.
         use = getattr(spec.task.run, f"{match['used']}s")[int(match["use"])]
         location = stack.locations.get((match["used"], use.name), location)
-    rest = message[match.end() :].lstrip(".: ")
-    return f"{location}{': ' if location else ''}{kind} '{spec.name}': {rest}"
+    parts = (location, f"{kind} '{spec.name}'", field[match.end() :].lstrip("."))
+    return relabel_field(message, field, ": ".join(filter(None, parts)))

@@ -99,9 +99,8 @@ def describe_service(view: ServiceView) -> Description:
 
 def is_failing(view: ServiceView) -> bool:
     """Return whether a service is displayed as failing."""
-    hold_reason = view.service.hold_reason()
     has_problems = view.phase in (Phase.STARTING, Phase.GAVE_UP) and any(
-        not problem.is_unready and not (hold_reason and problem.text == hold_reason)
+        not problem.is_unready and problem.cause.code is not ProblemCode.HELD
         for problem in view.problems
     )
     return has_problems or view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED)

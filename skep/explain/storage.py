@@ -126,8 +126,7 @@ def drain_notes(
         if place.node_id == node.id and (spec.name, place.slot) in slots
     }
     return [
-        f"warning: {slot} is down until {node.name} is active again, because {name} exists only "
-        "on that node"
+        f"{slot} is down until {node.name} is active again, because {name} exists only on that node"
         for slot, name in sorted(pinned.items())
     ]
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 from skep.domain.base import Pairs, replace
 from skep.domain.rows.nodes import Node, NodeDescription, NodeState
 from skep.domain.rows.objects import Network, Service, Task, TaskRole, TaskStatus
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
 from skep.explain import autoscale, canary
+from skep.explain.conditions import describe_status, omits_exit_code
 from skep.explain.memory import killed_text
 from skep.explain.sleep import describe_sleep_change
 from skep.explain.stacks import failure
@@ -95,7 +97,7 @@ def _describe_checks(old: TaskStatus, new: TaskStatus) -> list[str]:
     """Describe changes to the results of a task's readiness and leader checks."""
     phrases = []
     if new.is_unready and not old.is_unready:
-        phrases.append(new.message if new.message.startswith("not ready") else "not ready")
+        phrases.append(describe_status(new) if new.reason is TaskReason.NOT_READY else "not ready")
     elif new.is_available and old.is_unready and old.state is TaskState.RUNNING:
         phrases.append("ready again")
     if old.is_leader != new.is_leader:
@@ -113,8 +115,9 @@ def _reason(task: Task) -> str:
     """Return the error or exit code that explains a task's state, if any."""
     status = task.status
     if status.error:
-        has_exit_code = status.exit_code is None or str(status.exit_code) in status.error
-        return status.error if has_exit_code else f"{status.error} (exit {status.exit_code})"
+        return (
+            f"{status.error} (exit {status.exit_code})" if omits_exit_code(status) else status.error
+        )
     if status.state in (TaskState.COMPLETE, TaskState.SHUTDOWN, TaskState.FAILED):
         return "" if status.exit_code is None else f"exit {status.exit_code}"
     return ""
@@ -174,11 +177,11 @@ def _describe_update(old: UpdateStatus | None, new: UpdateStatus | None) -> list
     is_same = old is not None and (old.state, old.revision) == (new.state, new.revision)
     if not is_same:
         message = _UPDATE_MESSAGES[new.state].format(new.revision)
-        reason = new.reason
         # A rollback's reason was already reported when it started.
         reported = old.reason if old is not None and old.revision == new.revision else ""
-        if reported:
-            reason = "" if reason == reported else reason.removeprefix(f"{reported}; ")
+        reason = "" if new.reason == reported else new.reason
+        if reported and reason and new.state is UpdateState.ROLLBACK_COMPLETED:
+            reason = f"failed slots: {', '.join(map(str, new.failed_slots))}"
         return [_with_reason(message, reason)]
     newly_failed = sorted(set(new.failed_slots) - set(old.failed_slots if old else ()))
     if newly_failed:

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.imagename import without_digest
 from skep.domain.spec.service import Port, PortMode, ServiceSpec
+from skep.explain.conditions import describe_delay, describe_status
 from skep.explain.text import ago, fit, printable, to_seconds
 from skep.listing.fields import Field, Fields, listing
 from skep.listing.rows import Listing
@@ -215,7 +216,7 @@ def _details(context: _TaskContext) -> Fields[Task]:
         Field("ready", "", lambda task: task.status.is_available),
         Field("leader", "", lambda task: task.id in context.leaders),
         Field("since", "", _since),
-        Field("message", "", lambda task: task.status.message),
+        Field("message", "", lambda task: describe_status(task.status)),
         Field("exit_code", "", lambda task: task.status.exit_code),
         Field("address", "", lambda task: task.address),
         Field("revision", "", lambda task: task.revision),
@@ -272,8 +273,8 @@ def _diagnostic_message(task: Task) -> str:
 
     This is what users look for when a service is stuck or an update is slow.
     """
-    state, message = task.status.state, task.status.message
-    is_stuck = state in (TaskState.PREPARING, TaskState.STARTING) and message != state.value
+    state, message = task.status.state, describe_delay(task.status)
+    is_stuck = state in (TaskState.PREPARING, TaskState.STARTING)
     is_killed = state is TaskState.SHUTDOWN and task.status.exit_code == EXIT_KILLED
     is_early = state in (TaskState.NEW, TaskState.PENDING)
     return message if is_stuck or is_killed or is_early or task.status.is_unready else ""

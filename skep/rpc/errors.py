@@ -20,7 +20,7 @@ import grpc.aio
 from skep.domain.base import pairs
 from skep.domain.compatibility import EarlierRelease
 from skep.domain.messages.calls import CallFailure
-from skep.errors import CallError, Code, Rejected, Retryable
+from skep.errors import CallError, Code, Rejected, Retryable, connection_error
 
 log = logging.getLogger(__name__)
 
@@ -122,4 +122,4 @@ def from_rpc_error(
     if code is Code.UNAVAILABLE and not is_connect_failure(error):
         code = broken_code
     refused = _NO_CONNECTION.fullmatch(text)
-    return CallError(code, f"{address}: {refused[1] if refused else text}")
+    return connection_error(code, address, refused[1] if refused else text)

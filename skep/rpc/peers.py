@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from skep.domain.identity import Role
 from skep.domain.messages.peers import PeerLink
-from skep.errors import CallError, Code, StreamBroken
+from skep.errors import CallError, Code, StreamBroken, connection_error
 from skep.identity.certificates import read_caller
 from skep.runtime.env import Env, Stream, StreamHandler, Transport
 
@@ -92,7 +92,7 @@ class PeerStreams:
                 on_error.pop_all()
         except (StreamBroken, TimeoutError) as error:
             reason = str(error) or "timed out"
-            raise CallError(Code.UNAVAILABLE, f"{link.address}: {reason}") from None
+            raise connection_error(Code.UNAVAILABLE, link.address, reason) from None
         return stream
 
 

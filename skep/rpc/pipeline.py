@@ -24,7 +24,7 @@ from skep.domain.messages.calls import (
     ResponseBatch,
     take_frame,
 )
-from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.errors import CallError, Code, Rejected, StreamBroken, connection_error
 from skep.runtime.env import Channel, Clock, Listener, Service, Spawn, Stream, Transport
 
 # How long to avoid a link after it fails to respond within half of a call's deadline.
@@ -86,15 +86,15 @@ class _PipelinedChannel:
             try:
                 call_stream = await clock.within(deadline_s, self._get_call_stream(deadline_s))
             except TimeoutError:
-                raise CallError(
-                    Code.UNAVAILABLE, f"{self._address}: timed out connecting"
+                raise connection_error(
+                    Code.UNAVAILABLE, self._address, "timed out connecting"
                 ) from None
         response = call_stream.submit(method.removeprefix(CONTROL), request)
         try:
             return await clock.within(deadline - clock.now(), response)
         except TimeoutError:
-            raise CallError(
-                Code.DEADLINE_EXCEEDED, f"{self._address}: timed out waiting for a response"
+            raise connection_error(
+                Code.DEADLINE_EXCEEDED, self._address, "timed out waiting for a response"
             ) from None
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
@@ -176,7 +176,7 @@ class _CallStream:
         """Close the stream and fail its pending calls. This is idempotent."""
         for task in self._io_tasks:
             task.cancel()
-        self._fail_all(CallError(Code.UNKNOWN, f"{self._address}: connection closed locally"))
+        self._fail_all(StreamBroken("connection closed locally"))
         await self._stream.close()
 
     async def _write(self) -> None:
@@ -190,7 +190,7 @@ class _CallStream:
             self._fail_all(error)
 
     async def _read(self) -> None:
-        reason: Exception = StreamBroken(f"{self._address}: the manager closed the stream")
+        reason: Exception = StreamBroken("the manager closed the stream", peer=self._address)
         try:
             while (frame := await self._stream.receive()) is not None:
                 for response in codec.decode(ResponseBatch, frame).responses:
@@ -215,10 +215,8 @@ class _CallStream:
         self.is_closed = True
         unsent = {call.id for call in self._unsent}
         self._unsent.clear()
+        text = reason.reason if isinstance(reason, StreamBroken) else str(reason)
         for call_id, future in tuple(self._pending.items()):
             if not future.done():
                 code = Code.UNAVAILABLE if call_id in unsent else Code.UNKNOWN
-                text = str(reason)
-                if not text.startswith(f"{self._address}:"):
-                    text = f"{self._address}: {text}"
-                future.set_exception(CallError(code, text))
+                future.set_exception(connection_error(code, self._address, text))

@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from skep.domain.identity import Identity, Role, manager_host
-from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
+from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken, connection_error
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import HANDSHAKE_DEADLINE_S, TlsContexts
 from skep.identity.certificates import read_caller
@@ -243,7 +243,7 @@ class _TcpChannel:
                 )
         except (OSError, ValueError, OverflowError, Rejected) as error:
             # Treat an invalid address or port as unreachable.
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {error}") from error
+            raise connection_error(Code.UNAVAILABLE, self._address, str(error)) from error
         stream = _TcpStream(reader, writer, self._limit)
         try:
             if contexts is not None:

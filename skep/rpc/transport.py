@@ -20,7 +20,7 @@ import weakref
 from typing import Any
 
 from skep.domain.identity import manager_host, original_caller
-from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken
+from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken, connection_error
 from skep.identity.adapters.credentials import Credentials, FixedCredentials, IdentityMetadata
 from skep.rpc.errors import (
     find_rejection,
@@ -90,10 +90,12 @@ class _GrpcChannel:
             self._raise_if_certificate_error(error)
             raise from_rpc_error(self._address, error) from None
         except grpc.aio.UsageError as error:
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {error}") from None
+            raise connection_error(Code.UNAVAILABLE, self._address, str(error)) from None
         if response is None:
             # A streaming method can finish successfully without sending a message.
-            raise CallError(Code.UNKNOWN, f"{self._address}: {method} finished without a response")
+            raise connection_error(
+                Code.UNKNOWN, self._address, f"{method} finished without a response"
+            )
         return bytes(response)
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
@@ -103,7 +105,7 @@ class _GrpcChannel:
                 await rpc.wait_for_connection()
         except TimeoutError:
             rpc.cancel()
-            raise CallError(Code.UNAVAILABLE, f"{self._address} is not responding") from None
+            raise connection_error(Code.UNAVAILABLE, self._address, "not responding") from None
         except grpc.aio.AioRpcError as error:
             self._raise_if_certificate_error(error)
             # No request has been sent yet, so even a broken connection is safe to retry.
@@ -149,26 +151,26 @@ class _GrpcChannel:
                 "different cluster, or the cluster has rotated its root CA and you need a new "
                 "certificate"
             )
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
+            raise connection_error(Code.UNAVAILABLE, self._address, reason) from None
         now = datetime.datetime.now().astimezone().isoformat(" ", "minutes")
         if any(text in (error.details() or "") for text in _VALIDITY_ERRORS):
             reason = (
                 f"the server's certificate is not valid at the local time {now}: check this "
                 "machine's clock ('timedatectl' shows whether it is synchronized)"
             )
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
+            raise connection_error(Code.UNAVAILABLE, self._address, reason) from None
         if self._credentials is None and "Socket closed" in (error.details() or ""):
             reason = (
                 "the server requires a client certificate: specify an identity directory, or set "
                 "$SKEP_IDENTITY"
             )
             details = {NEEDS_IDENTITY: "true"}
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}", details) from None
+            raise connection_error(Code.UNAVAILABLE, self._address, reason, details) from None
         metadata = None if self._credentials is None else self._credentials.metadata
         if metadata is not None and (
             reason := _explain_rejection(metadata, error.details() or "", now)
         ):
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
+            raise connection_error(Code.UNAVAILABLE, self._address, reason) from None
 
 
 def _avoid_call_cycles(channel: Any) -> None:
@@ -228,14 +230,14 @@ class _ClientStream:
     @property
     def _rpc(self) -> Any:
         if self._open_rpc is None:
-            raise StreamBroken(f"{self.peer}: connection closed locally")
+            raise StreamBroken("connection closed locally", peer=self.peer)
         return self._open_rpc
 
     async def send(self, frame: bytes) -> None:
         if self._rpc.done():
             raise await self._final_error()
         if not self._is_writable:
-            raise StreamBroken(f"{self.peer}: the server closed the stream")
+            raise StreamBroken("the server closed the stream", peer=self.peer)
         try:
             # If the stream has ended, `write` replaces the remaining frames and the status with its
             # own error; see findings/grpcio-aio-late-write.sh.
@@ -255,7 +257,7 @@ class _ClientStream:
         except asyncio.CancelledError:
             if _is_cancelled():
                 raise
-            raise StreamBroken(f"{self.peer}: connection closed locally") from None
+            raise StreamBroken("connection closed locally", peer=self.peer) from None
         return None if frame is grpc.aio.EOF else bytes(frame)
 
     async def close(self) -> None:
@@ -269,12 +271,12 @@ class _ClientStream:
         rejection = find_rejection(
             self.peer, error.code(), error.details(), error.trailing_metadata()
         )
-        return rejection or StreamBroken(f"{self.peer}: {error.details()}")
+        return rejection or StreamBroken(str(error.details()), peer=self.peer)
 
     async def _final_error(self) -> CallError | StreamBroken:
         """Return the error to raise when writing to a finished stream."""
         if self._rpc.cancelled():
-            return StreamBroken(f"{self.peer}: connection closed locally")
+            return StreamBroken("connection closed locally", peer=self.peer)
         code, text = await self._rpc.code(), await self._rpc.details()
         rejection = find_rejection(self.peer, code, text, await self._rpc.trailing_metadata())
-        return rejection or StreamBroken(f"{self.peer}: {text or 'stream closed'}")
+        return rejection or StreamBroken(text or "stream closed", peer=self.peer)

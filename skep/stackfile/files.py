@@ -215,7 +215,7 @@ def _check_template(section: keys.Section, data: bytes, cursor: Cursor) -> None:
         else:
             check_secret(SecretSpec(name="secret", data=data, is_template=True), "")
     except Rejected as error:
-        cursor.add_deploy_error(str(error).removeprefix(f"{error.field}: "))
+        cursor.add_deploy_error(error.problem)
 
 
 def _content(source: str, cursor: Cursor) -> tuple[Origin | None, bytes]:

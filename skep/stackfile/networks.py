@@ -211,7 +211,7 @@ def _validate_spec(cursor: Cursor, fields: Fields, spec: NetworkSpec) -> None:
         check_network(spec, "network")
     except Rejected as error:
         key = _KEYS_BY_FIELD.get(error.field.removeprefix("network."), "")
-        text = str(error).removeprefix(f"{error.field}: ")
+        text = error.problem
         culprit = fields.get(key) or cursor
         raise culprit.error(f"{key}: {text}" if key else text) from None
 

@@ -372,7 +372,7 @@ def _validate_spec(cursor: Cursor, spec: ServiceSpec) -> None:
         if error.field == f"{spec.name}.name" or error.field.startswith(f"{spec.name}.ports"):
             # The caller validates names and port conflicts across all services.
             return
-        text = str(error).removeprefix(f"{error.field}: ")
+        text = error.problem
         field = error.field.removeprefix(f"{spec.name}.")
         cursor.source.problems.add(_error_for_field(cursor, field, text))
 

@@ -209,7 +209,7 @@ def read_leniently(read: Callable[[Any], T], data: Any) -> tuple[T | None, list[
         except BadField as error:
             path, reason = error.path, error.problem
         except Rejected as error:
-            path, reason = error.field, str(error).removeprefix(f"{error.field}: ")
+            path, reason = error.field, error.problem
         except BadValue as error:
             path, reason = "", str(error)
         # This advice does not apply, because the value is dropped automatically.

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
 from skep.explain import diagnosis, releases
 from skep.explain import diff as differ
+from skep.explain.conditions import describe_status
 from skep.explain.jobs import diagnose
 from skep.explain.series import has_other_protocols
 from skep.explain.services import Finding
@@ -139,7 +140,7 @@ def _build_task(
         revision=task.revision,
         created=viewmodels.to_seconds(task.created_at_ns),
         since=viewmodels.to_seconds(changed_at_ns),
-        error=status.error or status.message,
+        error=status.error or describe_status(status),
         exit_code=status.exit_code,
         has_terminal=viewmodels.has_process(task) and task.revision in permissions.exec_revisions,
         is_leader=task is leader,
@@ -161,9 +162,7 @@ def _build_revisions(
                 number=revision.number,
                 created=viewmodels.to_seconds(revision.created_at_ns),
                 image=revision.spec.task.run.image,
-                what=revision.note
-                if revision.note not in ("", "updated")
-                else changes or revision.note,
+                what=revision.note or changes or "updated",
                 is_present=revision.number == current,
                 can_return=revision.number != current and revision.number in permissions.revisions,
             )

@@ -178,11 +178,11 @@ def parse_problem(message: str) -> Problem:
     return Problem(text=text, line=int(match[1]), column=int(match[2]))
 
 
-def _to_bad_request(message: str, stack: ParsedStack) -> BadRequest:
+def _to_bad_request(error: Rejected | client.ClientError, stack: ParsedStack) -> BadRequest:
     """Convert a manager's validation error to a `BadRequest` with its location in the file."""
     return BadRequest(
         "the stack was rejected by the manager",
-        (parse_problem(with_file_location(message, stack)),),
+        (parse_problem(with_file_location(str(error), error.field, stack)),),
     )
 
 
@@ -195,7 +195,7 @@ def _validate(stack: ParsedStack) -> None:
     try:
         check_stack(stack.spec)
     except Rejected as error:
-        raise _to_bad_request(str(error), stack) from None
+        raise _to_bad_request(error, stack) from None
     problems = [
         parse_problem(
             f"{stack.locations['service', spec.name]}: relative path {path.decode()!r} cannot be "
@@ -295,7 +295,7 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
                 stack.spec, configs=stack.configs, secrets=stack.secrets, prune=should_prune
             )
         except (client.InvalidArgument, client.AlreadyExists) as error:
-            raise _to_bad_request(str(error), stack) from None
+            raise _to_bad_request(error, stack) from None
 
     plan = await send(cluster.stacks.plan)
     services = await compute(_describe_services, plan)

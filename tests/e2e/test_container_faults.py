@@ -19,6 +19,7 @@ import pytest
 
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     NetworkUse,
@@ -31,7 +32,6 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import FileReference, SecretSpec
-from skep.worker.core.final_status import KILLED_MESSAGE
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.images import BUSYBOX as BUSYBOX_FILE
@@ -319,7 +319,7 @@ def test_task_ignoring_stop_signal_is_killed_and_reported(yard: FaultCluster) ->
     service = yard.change(spec, env=pairs({"RELEASE": "two"}))
     yard.wait_converged(service)
     old = yard.tasks(service)[0].status
-    assert (old.state, old.exit_code, old.message) == (TaskState.SHUTDOWN, 137, KILLED_MESSAGE)
+    assert (old.state, old.exit_code, old.reason) == (TaskState.SHUTDOWN, 137, TaskReason.KILLED)
     yard.remove_and_check_no_leaks(service)
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.session import FileDependency, FileKind
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.storage import FileReference
@@ -73,7 +74,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             agent.start()
             for name in ("t1", "t2"):
                 await until(name, functools.partial(leader.is_in, name, TaskState.RUNNING))
-            assert leader.stored[TaskId("t1")].message == "healthy"
+            assert leader.stored[TaskId("t1")].reason is TaskReason.HEALTHY
             # Managers use this to decide how to update the service.
             assert leader.stored[TaskId("t1")].has_image_check
             assert not leader.stored[TaskId("t2")].has_image_check

@@ -101,7 +101,7 @@ def test_task_runs_exits_and_is_removed(tmp_path: Path, docker: Dockerd) -> None
         assert docker.inspect("web.3.t1")["State"]["Status"] == "created"
         await bench.engine.start(T1)
         exit_ = await bench.wait_for_exit("t1")
-        assert (exit_.exit_code, exit_.reason) == (3, "exit code 3")
+        assert (exit_.exit_code, exit_.reason) == (3, "")
         assert bench.output("t1") == "hi\n"
         await bench.engine.remove(T1)
         assert bench.container_names() == []
@@ -339,7 +339,7 @@ def test_restarted_agent_adopts_existing_containers(tmp_path: Path, docker: Dock
         assert started.health == health
         ended = existing[TaskId("ends")].exit
         assert ended is not None
-        assert (ended.exit_code, ended.reason) == (4, "exit code 4")
+        assert (ended.exit_code, ended.reason) == (4, "")
         assert bench.network.live == {"runs", "waits"}
         await bench.engine.start(TaskId("waits"))
         await bench.engine.start(TaskId("runs"))

@@ -27,6 +27,7 @@ from skep.domain.messages.session import (
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Resources
+from skep.explain.conditions import describe_status
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Stream
 from tests.e2e.dockerbench import assignment
@@ -71,7 +72,7 @@ def as_assigned(original: Assignment) -> Assignment:
 
 def message(leader: FakeLeader) -> str:
     status = leader.stored.get(T1)
-    return status.message if status else ""
+    return describe_status(status) if status else ""
 
 
 def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Dockerd) -> None:

@@ -22,7 +22,7 @@ from skep.client import Cluster
 from skep.domain.base import replace
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.spec.service import HttpRoute, RouteTls, ServiceSpec, UpdateOrder
-from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
+from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from tests.e2e.test_no_lost_request import (
     IS_LONG,
     TARGET,

@@ -13,7 +13,8 @@ def test_encrypted_network_is_rejected_if_no_node_supports_it(
     for name in ("w1", "w2", "w3"):
         [node] = json.loads(cluster.skep("node", "inspect", name))
         notes = node["description"]["attributes"]
-        assert notes["network.encryption"].startswith("none: ")
+        assert notes["network.encryption"] == "none"
+        assert notes["network.encryption.reason"]
         assert "doesn't isolate networks" in notes["network.plane"]
     rejected = cluster.run("network", "create", "secret", "--encrypted")
     assert rejected.returncode != 0

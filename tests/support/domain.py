@@ -35,6 +35,7 @@ from skep.domain.messages import (
     livemetrics,
     logs,
     managers,
+    netproxy_errors,
     oneoffs,
     paths,
     peers,
@@ -85,6 +86,7 @@ from skep.domain.spec import (
 from skep.domain.spec import backups as backupspecs
 
 MODULES = (
+    netproxy_errors,
     rebootsrows,
     operations,
     rebalance,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -30,7 +31,11 @@ class Scenario:
 
     def __init__(self, stage: Stage, phase: OperationPhase | None) -> None:
         self.stage = stage
-        self.changes = {"mounts": (), "replicas": 2, "update": rebalancing.START_FIRST}
+        self.changes: dict[str, Any] = {
+            "mounts": (),
+            "replicas": 2,
+            "update": rebalancing.START_FIRST,
+        }
         if phase is not None:
             self.changes = {"replicas": 1}
         stage.register("n1")

@@ -10,14 +10,13 @@ from skep.cli.views.convergence import kill_warnings
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.members import MEMBER_DRAIN_NS, drain_timeout_ns
 from skep.domain.messages.session import TaskReport
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
-from skep.domain.wire_text import STOPPED_MESSAGE
 from skep.manager.workloads.resources.core.status import service_view
-from skep.worker.core.final_status import KILLED_MESSAGE
 from tests.trace.support.stage import Stage, spec
 
 
-def update_and_kill(message: str = KILLED_MESSAGE, **changes: Any) -> Stage:
+def update_and_kill(reason: TaskReason = TaskReason.KILLED, **changes: Any) -> Stage:
     stage = Stage()
     stage.register("n1")
     stage.create(spec(**changes))
@@ -28,7 +27,7 @@ def update_and_kill(message: str = KILLED_MESSAGE, **changes: Any) -> Stage:
         stage.work()
         stage.settle()
     status = replace(
-        old.status, state=TaskState.SHUTDOWN, exit_code=137, message=message, counter=100
+        old.status, state=TaskState.SHUTDOWN, exit_code=137, reason=reason, counter=100
     )
     assert old.node_id is not None
     stage.send(old.node_id, TaskReport(task_id=old.id, status=status))
@@ -55,7 +54,7 @@ def test_requested_kill_is_not_reported(policy: dict[str, Any]) -> None:
 
 
 def test_task_that_dies_within_its_grace_period_is_not_reported() -> None:
-    assert not warnings(update_and_kill(STOPPED_MESSAGE))
+    assert not warnings(update_and_kill(TaskReason.STOPPED))
 
 
 def test_member_drains_briefly_unless_it_sets_a_timeout() -> None:

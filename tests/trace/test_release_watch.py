@@ -11,6 +11,7 @@ from skep.domain.messages.control import RollbackServiceRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Cluster
+from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -29,7 +30,6 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.stackhistory import default_rollback_target, with_outcomes
-from skep.domain.wire_text import ENGINE_SHUTDOWN
 from skep.errors import Rejected
 from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
@@ -151,7 +151,7 @@ def test_exit_code_0_counts_only_for_servers(stage: Stage, ports: Any, expected:
 
 def test_engine_restarts_are_not_crashes(stage: Stage) -> None:
     release(stage)
-    crash(stage, error=f"the engine shut down {ENGINE_SHUTDOWN}")
+    crash(stage, cause=Cause(code=ProblemCode.INTERRUPTED))
     assert version(stage) == 2
 
 

@@ -424,7 +424,7 @@ def test_repeated_manual_rollback_toggles_between_revisions(stage: Stage) -> Non
     rows = sorted(stage.store.tables.all(Revision), key=lambda row: row.number)
     assert [(row.number, row.task_revision, row.note) for row in rows] == [
         (1, 1, "created"),
-        (2, 2, "updated"),
+        (2, 2, ""),
         (3, 1, "rollback to 1"),
         (4, 2, "rollback to 2"),
         (5, 1, "rollback to 1"),

@@ -33,10 +33,10 @@ from skep.domain.host_networks import (
 )
 from skep.domain.messages.attach import GetAttributesRequest, GetAttributesResponse
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
-from skep.domain.rows.nodes import NodeDescription
+from skep.domain.rows.nodes import NodeDescription, as_unavailable
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED
-from skep.domain.volumes import NOT_READY, STORAGE_ATTRIBUTE
+from skep.domain.volumes import STORAGE_ATTRIBUTE
 from skep.errors import CallError, Rejected, Retryable
 from skep.runtime import hostnet, quarantine
 from skep.runtime.env import Channel, Env
@@ -248,8 +248,9 @@ class StorageMonitor:
             finished, self._check = self._check, None
             reason = finished.result()
             reason = reason and (self._pool.why_not_ready or reason)
-        state = f"{NOT_READY}: {reason}" if reason else "ready"
-        return (*self._pool.notes, *mount_notes(), (STORAGE_ATTRIBUTE + SHARED, state))
+        name = STORAGE_ATTRIBUTE + SHARED
+        state = as_unavailable(name, reason) if reason else ((name, "ready"),)
+        return (*self._pool.notes, *mount_notes(), *state)
 
     async def watch(self, previous: Pairs, on_change: Callable[[Pairs], None]) -> None:
         """Call `on_change` whenever the storage attributes change.

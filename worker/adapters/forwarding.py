@@ -14,7 +14,7 @@ from pathlib import Path
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 from skep.domain.messages.session import Assignment
-from skep.errors import Rejected
+from skep.errors import PortClosed, Rejected
 from skep.runtime.env import Env
 from skep.worker.adapters.namespace_socket import create_socket_in
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -51,7 +51,7 @@ async def connect(  # noqa: PLR0913
     Raises:
         Rejected: Nothing accepts the connection, or the caller may not reach the port.
     """
-    task, failure = assignment.task, "connection refused"
+    task, failure = assignment.task, ""
     try:
         namespace = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
@@ -74,7 +74,12 @@ async def connect(  # noqa: PLR0913
                 continue
     finally:
         os.close(namespace)
-    raise Rejected(f"cannot connect to port {port} of {task.name}: {failure}")
+    subject = f"cannot connect to port {port} of {task.name}"
+    raise (
+        Rejected(f"{subject}: {failure}")
+        if failure
+        else PortClosed(f"{subject}: connection refused")
+    )
 
 
 def _shared_addresses(assignment: Assignment, port: int, is_confined: bool) -> Sequence[str]:

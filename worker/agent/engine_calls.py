@@ -32,6 +32,7 @@ from skep.worker.core.final_status import ERROR_LIMIT
 from skep.worker.core.health import builtin_equivalent
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
 from skep.worker.core.stopping import has_confined_hooks, policy_of
+from skep.worker.engine.core.causes import cause_of
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
 
@@ -101,7 +102,9 @@ class EngineCalls:
             event = CallSucceeded(task_id, call, await self._call(effect))
         except (Rejected, Retryable, OSError) as error:
             is_retryable = not isinstance(error, Rejected)
-            event = CallFailed(task_id, call, str(error)[:ERROR_LIMIT], is_retryable)
+            event = CallFailed(
+                task_id, call, str(error)[:ERROR_LIMIT], is_retryable, cause_of(error)
+            )
         except Exception as error:
             # A bug triggered by one task must not crash the agent.
             log.exception("task=%s call=%s crashed", task_id, call.value)

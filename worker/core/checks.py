@@ -17,6 +17,7 @@ import math
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import TaskStatus
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.runtime.backoff import backoff_delay
@@ -33,7 +34,6 @@ from skep.worker.core.health import (
 )
 from skep.worker.engine.protocol import Started
 
-READY_MESSAGE = "ready"
 # Output often contains a timestamp, and each new status costs a commit on every manager. Changes in
 # the output of a failing readiness check are therefore reported at increasing intervals.
 INITIAL_REPORT_DELAY_S = 2.0
@@ -183,29 +183,33 @@ class TaskChecks:
         return status
 
     def _with_errors(self, status: TaskStatus) -> TaskStatus:
-        error, message = next(iter(self._errors.values()), ""), status.message
+        error = next(iter(self._errors.values()), "")
         if error == status.check_error:
             return status
-        # A deploy shows the message of a task that is starting.
-        starting = TaskState.STARTING.value
-        if status.state is TaskState.STARTING and message in (starting, status.check_error):
-            message = error or starting
-        return replace(status, check_error=error, message=message)
+        # A deploy shows the reason of a task that is starting.
+        has_other_reason = status.reason not in (
+            TaskReason.IN_PROGRESS,
+            TaskReason.CHECK_NOT_STARTED,
+        )
+        if status.state is TaskState.STARTING and not has_other_reason:
+            reason = TaskReason.CHECK_NOT_STARTED if error else TaskReason.IN_PROGRESS
+            status = replace(status, reason=reason, message=error)
+        return replace(status, check_error=error)
 
     def _record_health(
         self, health: HealthTracker, output: str | None, status: TaskStatus, now: float
     ) -> TaskStatus:
         verdict, summary = health.record_result(output, now), summarize_output(output or "")
         if verdict is Verdict.UNHEALTHY:
-            message = f"unhealthy: {summary}"
+            status = replace(status, reason=TaskReason.UNHEALTHY, message=summary)
             # A task that awaits its kill must not receive traffic as the leader either.
-            return replace(status, is_healthy=False, is_leader=False, message=message)
+            return replace(status, is_healthy=False, is_leader=False)
         if verdict is Verdict.HEALTHY:
             self.has_passed_health = True
-        elif health.is_slow(now) and status.message == TaskState.STARTING.value:
+        elif health.is_slow(now) and status.reason is TaskReason.IN_PROGRESS:
             # Report why the task is not healthy, which may be long before the failures count toward
             # the retry limit.
-            return replace(status, message=f"health check failing: {summary}")
+            return replace(status, reason=TaskReason.HEALTH_CHECK_FAILING, message=summary)
         return status
 
     def _with_readiness(self, status: TaskStatus, now: float) -> TaskStatus:
@@ -213,15 +217,21 @@ class TaskChecks:
             return status
         if self._ready.is_passing:
             self._reports, self._next_report_at = 0, -math.inf
-            is_recovered = status.state is TaskState.RUNNING and not status.is_ready
-            message = READY_MESSAGE if is_recovered else status.message
-            return replace(status, is_ready=True, message=message)
+            if status.state is TaskState.RUNNING and not status.is_ready:
+                status = replace(status, reason=TaskReason.READY, message="")
+            return replace(status, is_ready=True)
         status = replace(status, is_ready=False)
         if not self.has_passed_health or self._ready_output is None:
             return status
-        message = f"not ready: {summarize_output(self._ready_output)}"
-        if message == status.message or now < self._next_report_at:
+        message = summarize_output(self._ready_output)
+        is_reported = status.reason is TaskReason.NOT_READY and message == status.message
+        if is_reported or now < self._next_report_at:
             return status
         delay_s = backoff_delay(self._reports, INITIAL_REPORT_DELAY_S, MAX_REPORT_DELAY_S)
         self._reports, self._next_report_at = self._reports + 1, now + delay_s
-        return replace(status, message=message, awaits_readiness=status.state is TaskState.STARTING)
+        return replace(
+            status,
+            reason=TaskReason.NOT_READY,
+            message=message,
+            awaits_readiness=status.state is TaskState.STARTING,
+        )

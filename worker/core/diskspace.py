@@ -156,7 +156,7 @@ class DiskAlarms:
                 warnings.append(f"the disk containing {usage.path} {amount}")
         self._full = frozenset(full)
         return DiskCondition(
-            problem=f"{', '.join(problems)}; free some space" if problems else "",
+            problem=", ".join(problems),
             warning=", ".join(warnings),
             is_engine_disk_full=any(usage.device in full for usage in engine),
         )

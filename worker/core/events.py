@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import SessionId, TaskId
 from skep.domain.messages.session import Assignment, AssignmentSet, LeaderMessage, StatusBatch
+from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.worker.core.state import Change
@@ -74,6 +75,7 @@ class CallFailed:
     call: Call
     reason: str
     is_retryable: bool
+    cause: Cause | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,20 +10,18 @@ that case, and a service that restarts on failure must be restarted.
 from __future__ import annotations
 
 import enum
-import re
 from dataclasses import dataclass
 
-from skep.domain import wire_text
-from skep.domain.rows.problems import Cause
+from skep.domain.rows.problems import Cause, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, order
-from skep.worker.engine.core import causes
-from skep.worker.engine.core.exits import EXIT_KILLED
+from skep.worker.engine.core.causes import last_line
+from skep.worker.engine.core.exits import EXIT_KILLED, describe_signal
 from skep.worker.engine.protocol import Exit
 
 ERROR_LIMIT = 1000
 # Keeps a summary to one line in tables and error messages.
 SUMMARY_LIMIT = 200
-_NO_ANSWER = re.compile(r"timed out after [^:]*: ")
+NOT_STARTED = Cause(code=ProblemCode.NOT_STARTED)
 
 
 class StopCause(enum.Enum):
@@ -43,23 +41,22 @@ class Stop:
 
     cause: StopCause
     error: str = ""
+    error_cause: Cause | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class FinalStatus:
-    """The contents of a task's final status. `reason` is used only for logging."""
+    """The contents of a task's final status. `why` is used only for logging."""
 
     state: TaskState
-    reason: str
-    message: str = ""
+    why: str
+    reason: TaskReason = TaskReason.NONE
     error: str = ""
     exit_code: int | None = None
     cause: Cause | None = None
 
 
-# Explains to users why an update took so long.
-KILLED_MESSAGE = "killed: did not exit within its stop grace period after the stop signal"
-NEVER_STARTED = FinalStatus(TaskState.SHUTDOWN, "stop requested", wire_text.NEVER_STARTED_MESSAGE)
+NEVER_STARTED = FinalStatus(TaskState.SHUTDOWN, "stop requested", TaskReason.NEVER_STARTED)
 
 
 def final_status(
@@ -76,56 +73,46 @@ def final_status(
         if order(state) < order(TaskState.STARTING):
             return NEVER_STARTED
         is_killed = is_overdue and code == EXIT_KILLED
-        message = KILLED_MESSAGE if is_killed else wire_text.STOPPED_MESSAGE
-        return FinalStatus(TaskState.SHUTDOWN, "stopped", message, lost, code)
-    if stop is not None and stop.cause is StopCause.UNPREPARED:
-        cause = causes.classify_failure(stop.error, is_started=False)
-        return FinalStatus(TaskState.REJECTED, stop.cause.value, error=stop.error, cause=cause)
+        reason = TaskReason.KILLED if is_killed else TaskReason.STOPPED
+        return FinalStatus(TaskState.SHUTDOWN, "stopped", reason, lost, code)
     if stop is not None:
-        return FinalStatus(TaskState.FAILED, stop.cause.value, "", stop.error, code, _cause(stop))
+        return _after_failure(stop, code)
     if exit_ is None:
-        return FinalStatus(TaskState.FAILED, "lost", "", lost or "exit status unknown")
+        return FinalStatus(TaskState.FAILED, "lost", error=lost or "exit status unknown")
+    why, error = "process exited", describe_exit(exit_)
     if state is TaskState.STARTING:
-        reason = "exited before becoming healthy"
-        cause = causes.classify_failure(exit_.reason, is_started=True)
-        return FinalStatus(
-            TaskState.FAILED, reason, "", f"{reason}: {describe_exit(exit_)}", code, cause
-        )
-    if code == 0 and not exit_.is_interrupted:
-        return FinalStatus(
-            TaskState.COMPLETE, "process exited", wire_text.FINISHED_MESSAGE, exit_code=0
-        )
-    cause = causes.classify_failure(exit_.reason, is_started=True)
-    return FinalStatus(TaskState.FAILED, "process exited", "", describe_exit(exit_), code, cause)
+        why = "exited before becoming healthy"
+        error = f"{why}: {error}"
+    elif code == 0 and not exit_.is_interrupted:
+        return FinalStatus(TaskState.COMPLETE, why, TaskReason.FINISHED, exit_code=0)
+    return FinalStatus(TaskState.FAILED, why, error=error, exit_code=code, cause=exit_.cause)
 
 
-def _cause(stop: Stop) -> Cause | None:
+def _after_failure(stop: Stop, code: int | None) -> FinalStatus:
+    """Return the final status of a task that the agent stopped because of a failure."""
+    why, cause = stop.cause.value, stop.error_cause
+    if stop.cause is StopCause.UNPREPARED:
+        return FinalStatus(TaskState.REJECTED, why, error=stop.error, cause=cause or NOT_STARTED)
     if stop.cause is StopCause.HOOK:
-        return None  # A hook can fail for any reason, so its output is not classified.
-    if stop.cause is StopCause.UNHEALTHY:
-        return causes.classify_health_failure(stop.error)
-    return causes.classify_failure(stop.error, is_started=stop.cause is not StopCause.BROKEN)
+        # The error has the hook's exit code, and a remedy for the task would not apply to a hook.
+        return FinalStatus(TaskState.FAILED, why, error=stop.error, exit_code=code)
+    if stop.cause is StopCause.BROKEN:
+        cause = cause or NOT_STARTED
+    return FinalStatus(TaskState.FAILED, why, TaskReason.ABORTED, stop.error, code, cause)
 
 
 def summarize_output(output: str) -> str:
     """Summarize a failed health check's output in one line.
 
-    Uses the last line, which is where a traceback has its error. If the check timed out, the
-    timeout notice is kept as a prefix.
+    Uses the last line, which is where a traceback has its error.
     """
-    lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
-    if not lines:
-        return ""
-    summary = lines[-1]
-    timeout = _NO_ANSWER.match(lines[0])
-    if timeout and len(lines) > 1:
-        summary = timeout[0] + summary
+    summary = last_line(output)
     return summary if len(summary) <= SUMMARY_LIMIT else f"{summary[: SUMMARY_LIMIT - 1]}…"
 
 
 def describe_exit(exit_: Exit) -> str:
     """Describe an exit using Docker Swarm's wording, followed by any other details."""
     code = exit_.exit_code
-    text = f"task: non-zero exit ({code})" if code else f"{wire_text.EXIT_CODE} 0"
-    details = exit_.reason.removeprefix(f"{wire_text.EXIT_CODE} {code}").removeprefix(": ")
+    text = f"task: non-zero exit ({code})" if code else "exit code 0"
+    details = exit_.reason or describe_signal(code)
     return f"{text}: {details}"[:ERROR_LIMIT] if details else text

@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace as replaced
 from functools import partial
 
-from skep.domain import wire_text
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Task, TaskStatus
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import (
     TERMINAL,
     DesiredState,
@@ -45,6 +45,7 @@ from skep.worker.core.events import (
 )
 from skep.worker.core.final_status import (
     NEVER_STARTED,
+    NOT_STARTED,
     FinalStatus,
     Stop,
     StopCause,
@@ -53,7 +54,7 @@ from skep.worker.core.final_status import (
 from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import classify_health_failure
 from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Prepared, Started
 
@@ -156,13 +157,15 @@ class TaskMachine:
             case CallFailed(_, Call.PRE_STOP as call, reason):
                 self._warning = reason
                 self._succeeded(at, call)
-            case CallFailed(_, call, reason, is_retryable):
-                self._failed(at, call, reason, is_retryable=is_retryable)
+            case CallFailed():
+                self._failed(at, event)
             case PrepareProgressed(_, progress):
                 # Do not overwrite the message of a task that is stopping or already prepared.
                 is_current = Call.PREPARE in self._calls.busy and self._stop is None
                 if is_current and self.status.state is TaskState.PREPARING:
-                    self._set_status(replace(self.status, message=progress))
+                    self._set_status(
+                        replace(self.status, reason=TaskReason.IN_PROGRESS, message=progress)
+                    )
             case CallDue(_, call, due):
                 self._handle_due(at, call, due)
             case CallSucceeded(_, Call.START, Started() as started):
@@ -289,7 +292,7 @@ class TaskMachine:
             case TaskState.READY if (
                 self.desired is DesiredState.RUNNING and not self._wait_if_blocked(at)
             ):
-                self._transition(at, TaskState.STARTING, "start requested", message="starting")
+                self._transition(at, TaskState.STARTING, "start requested")
                 self._start(at)
 
     def _start(self, at: EventTime) -> None:
@@ -320,7 +323,7 @@ class TaskMachine:
         if call in self._hooks_done or not hooks_at(call, self.assignment):
             return False
         self._hooks_done.add(call)
-        self._update_status(message=f"{call.value} is running")
+        self._update_status(reason=TaskReason.HOOK_RUNNING, message=call.value)
         self._call(call)
         return True
 
@@ -349,14 +352,12 @@ class TaskMachine:
             return
         match call:
             case Call.PREPARE if self.status.state is TaskState.PREPARING:
-                self._transition(
-                    at, TaskState.READY, "prepared", message=wire_text.PREPARED_MESSAGE
-                )
+                self._transition(at, TaskState.READY, "prepared", reason=TaskReason.PREPARED)
             case Call.PRE_START if self._stop is None:
-                self._update_status(message=TaskState.STARTING.value)
+                self._update_status(reason=TaskReason.IN_PROGRESS, message="")
                 self._call(Call.START)
             case Call.POST_START if self._stop is None and self._program is not None:
-                self._update_status(message=TaskState.STARTING.value)
+                self._update_status(reason=TaskReason.IN_PROGRESS, message="")
                 self._start_checks(at, self._program, at.now)
             case Call.DRAIN:
                 self._stop_process(at)
@@ -368,7 +369,8 @@ class TaskMachine:
                 self.is_forgotten = True
                 self._effects.append(ForgetTask(self.assignment.task.id))
 
-    def _failed(self, at: EventTime, call: Call, reason: str, *, is_retryable: bool) -> None:
+    def _failed(self, at: EventTime, failure: CallFailed) -> None:
+        call, reason, is_retryable = failure.call, failure.reason, failure.is_retryable
         self._calls.busy.discard(call)
         self._trace(at, f"{call.value} failed: {reason}")
         if call in CHECK_CALLS:
@@ -381,23 +383,21 @@ class TaskMachine:
             return  # The STOP in progress will finish the task, or its process has already exited.
         delay_s = self._calls.record_failure(call, is_retryable=is_retryable)
         if delay_s is not None:
-            if call in (Call.PREPARE, Call.START) and reason != self.status.message:
+            if call in (Call.PREPARE, Call.START):
                 # Show users why the task is not starting as soon as the first attempt fails.
-                cause = causes.classify_failure(reason, is_started=False)
-                self._set_status(replace(self.status, message=reason, cause=cause))
+                cause = failure.cause or NOT_STARTED
+                self._update_status(reason=TaskReason.RETRYING, message=reason, cause=cause)
             self._schedule(at, call, delay_s)
             return
         error = (
-            wire_text.with_attempts(reason, self._calls.failure_count(call))
-            if is_retryable
-            else reason
+            f"{reason} (tried {self._calls.failure_count(call)} times)" if is_retryable else reason
         )
         if call is Call.WAIT:
             self._handle_exit(at, None, lost=error)
         else:
             # The call may have partly succeeded, and the task's addresses are reused as soon as the
             # task is finished.
-            self._stop = Stop(_STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN), error)
+            self._stop = Stop(_STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN), error, failure.cause)
             self._stop_process(at)
 
     def _started(self, at: EventTime, started: Started) -> None:
@@ -426,7 +426,7 @@ class TaskMachine:
         status = self._checks.start(self.assignment, started, self.status, since)
         has_readiness = self._checks.tracker(Call.READY_PROBE) is not None
         if self._checks.health is None and not has_readiness:
-            self._become_running(at, wire_text.STARTED_MESSAGE, **process)
+            self._become_running(at, TaskReason.STARTED, **process)
             return
         self._change_status(replace(status, **process))
         self._schedule_check(at, Call.PROBE)
@@ -434,9 +434,11 @@ class TaskMachine:
             delay_s = 0.0 if self.assignment.spec.can_sleep else FIRST_CHECK_DELAY_S
             self._schedule(at, Call.READY_PROBE, max(0.0, since + delay_s - at.now))
 
-    def _become_running(self, at: EventTime, message: str, **process: object) -> None:
+    def _become_running(
+        self, at: EventTime, reason: TaskReason, why: str = "", /, **process: object
+    ) -> None:
         if self.status.state is TaskState.STARTING:
-            self._transition(at, TaskState.RUNNING, message, message=message, **process)
+            self._transition(at, TaskState.RUNNING, why or reason.value, reason=reason, **process)
         else:
             self._update_status(**process)
 
@@ -468,12 +470,15 @@ class TaskMachine:
         if call is Call.PROBE and not self.status.is_healthy and output is not None:
             self._kill_unhealthy(at, may_wait=self.assignment.staggers_kills)
         elif call is not Call.LEADER_PROBE and self._checks.are_passing:
-            self._become_running(at, wire_text.HEALTHY_MESSAGE)
+            self._become_running(at, TaskReason.HEALTHY)
         self._schedule_check(at, call)
 
     def _kill_unhealthy(self, at: EventTime, *, may_wait: bool) -> None:
         """Stop an unhealthy task. A task that is up first waits for its turn."""
-        self._stop = Stop(StopCause.UNHEALTHY, self.status.message)
+        output = self.status.message
+        self._stop = Stop(
+            StopCause.UNHEALTHY, f"unhealthy: {output}", classify_health_failure(output)
+        )
         if may_wait and self.status.is_up:
             self._unhealthy_at = at.now
             self._schedule_kill(at, self.assignment.task)
@@ -510,8 +515,7 @@ class TaskMachine:
         reason = self._blocker(self)
         if not reason:
             return False
-        if self.status.message != reason:
-            self._set_status(replace(self.status, message=reason))
+        self._update_status(reason=TaskReason.BLOCKED, message=reason)
         self._schedule(at, Call.START, BLOCKER_POLL_PERIOD_S)
         return True
 
@@ -522,9 +526,9 @@ class TaskMachine:
         if self._stop is None and self.assignment.task.run:
             # A job is complete as soon as its process exits.
             if not is_set_up:
-                self._become_running(at, "exited before its hooks finished")
+                self._become_running(at, TaskReason.STARTED, "exited before its hooks finished")
             elif self._checks.has_passed_health:
-                self._become_running(at, "exited before becoming ready")
+                self._become_running(at, TaskReason.STARTED, "exited before becoming ready")
         is_overdue = stopping.is_overdue(self.assignment, self._signaled_at, at.now)
         lost = lost or self.stop_reason
         final = final_status(self.status.state, self._stop, exit_, lost, is_overdue=is_overdue)
@@ -532,9 +536,9 @@ class TaskMachine:
         self._finish(at, replaced(final, error=error))
 
     def _finish(self, at: EventTime, final: FinalStatus) -> None:
-        changes = {"message": final.message, "error": final.error, "exit_code": final.exit_code}
+        changes = {"reason": final.reason, "error": final.error, "exit_code": final.exit_code}
         changes |= {"pid": None, "is_leader": False, "check_error": ""}
-        self._transition(at, final.state, final.reason, **changes, cause=final.cause)
+        self._transition(at, final.state, final.why, **changes, cause=final.cause)
         self._calls.finish()
 
     def _adopt(self, at: EventTime, existing: ExistingTask, started: Started) -> None:
@@ -552,7 +556,7 @@ class TaskMachine:
         )
         has_checks = check_of(started, self.assignment) or awaits_readiness
         if not has_checks and self.status.state is TaskState.STARTING:
-            self._transition(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)
+            self._transition(at, TaskState.RUNNING, "adopted", reason=TaskReason.STARTED)
         self.status = replace(self.status, is_exit_unobserved=True)
         self._handle_exit(at, existing.exit)
 
@@ -572,11 +576,11 @@ class TaskMachine:
             case TaskState.READY if not is_prepared:
                 self._call(Call.PREPARE)
 
-    def _advance_to(self, at: EventTime, target: TaskState, reason: str) -> None:
+    def _advance_to(self, at: EventTime, target: TaskState, why: str) -> None:
         """Transition through every state up to `target`."""
         for state in TaskState:
             if order(self.status.state) < order(state) <= order(target):
-                self._transition(at, state, reason, message=state.value)
+                self._transition(at, state, why)
 
     def _call(self, call: Call) -> None:
         if self._calls.start(call):
@@ -593,20 +597,20 @@ class TaskMachine:
         self._calls.due[call] = at.now + delay_s
         self._effects.append(ScheduleCall(call, self.assignment.task.id, at.now + delay_s))
 
-    def _transition(self, at: EventTime, new: TaskState, reason: str, **changes: object) -> None:
+    def _transition(self, at: EventTime, new: TaskState, why: str, **changes: object) -> None:
         old, task_id = self.status.state, self.assignment.task.id
         try:
             check_transition(task_id, old, new, Writer.WORKER)
         except IllegalTransition as error:
             raise IllegalTransition(f"{error}\n" + "\n".join(self.history)) from None
-        self._trace(at, f"{old.value} -> {new.value}: {reason}")
-        changes = {"cause": None} | changes
+        self._trace(at, f"{old.value} -> {new.value}: {why}")
+        changes = {"reason": TaskReason.IN_PROGRESS, "message": "", "cause": None} | changes
         changes |= {"state": new, "since_ns": at.wall_ns, "start_bound_ns": 0}
         changes["awaits_readiness"] = False
         if order(new) <= order(TaskState.STARTING):
             changes["is_ready"] = self.assignment.spec.task.run.ready_check is None
         self._set_status(replace(self.status, **changes))
-        self._effects.append(LogTransition(task_id, old, new, reason))
+        self._effects.append(LogTransition(task_id, old, new, why))
 
     def _update_status(self, **changes: object) -> None:
         self._change_status(replace(self.status, **changes))

@@ -36,9 +36,11 @@ from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import referenced_vips
 from skep.domain.own_names import needs_own_names, serves_dns
 from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError, Retryable
 from skep.runtime.env import Channel, Env
+from skep.worker.engine.core.causes import TaskBlocked, build_cause
 
 log = logging.getLogger(__name__)
 
@@ -158,8 +160,10 @@ class TaskNetwork:
             data = await self._call("SetRouterPorts", codec.encode(request), CALL_DEADLINE_S)
         except CallError as error:
             raise Retryable(f"netproxy: {error.message}") from error
-        if problem := codec.decode(SetRouterPortsResponse, data).problem:
-            raise Retryable(problem)
+        response = codec.decode(SetRouterPortsResponse, data)
+        if response.problem:
+            ports = ",".join(map(str, sorted(response.held_ports)))
+            raise TaskBlocked(response.problem, build_cause(ProblemCode.PORT_HELD, ports=ports))
 
     async def detach(self, task_id: TaskId) -> None:
         """Detach a task from its networks, if it is attached.

@@ -14,6 +14,7 @@ from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.session import Assignment, RegistryCredentials
+from skep.domain.rows.problems import Cause
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import ImageName
 from skep.domain.spec.service import HealthCheck
@@ -70,7 +71,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     """Exit code, or 128 plus the signal number if the task was killed by a signal."""
     finished_at_ns: int
     reason: str = ""
-    """User-facing explanation of the exit."""
+    """User-facing explanation of the exit, if there is more to say than its code."""
+    cause: Cause | None = None
     is_interrupted: bool = False
     """Whether the task was stopped from outside Skep. If so, it is not considered complete,
     regardless of its exit code.

@@ -30,7 +30,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.domain.messages.peers import StoreJob
-from skep.errors import Fatal, Rejected, Retryable
+from skep.errors import Fatal, PortClosed, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
@@ -147,7 +147,10 @@ class ExecRunner:
             try:
                 execution = await self._start(request)
             except (Rejected, Retryable, Fatal, OSError) as error:
-                problem = ExecOutput(problem=str(error) or type(error).__name__)
+                problem = ExecOutput(
+                    problem=str(error) or type(error).__name__,
+                    is_port_closed=isinstance(error, PortClosed),
+                )
                 await stream.send(codec.encode(ExecWorkerMessage(output=problem)))
                 # Input may be in flight. Keep the stream open until the leader has read the error.
                 while await stream.receive() is not None:

@@ -375,7 +375,7 @@ class IdentityService:
     def _authority(self) -> Authority:
         authority = self.store.tables.get(Authority, self.cluster_id)
         if authority is None:
-            raise CallError(Code.UNAVAILABLE, "the cluster is still being initialized; try again")
+            raise CallError(Code.UNAVAILABLE, "the cluster is still being initialized")
         return authority
 
     def _issue(self, public: bytes, role: Role, name: str) -> IssuedIdentity:
@@ -390,7 +390,7 @@ class IdentityService:
             if tx.get(Authority, before.id) != before:
                 raise CallError(
                     Code.UNAVAILABLE,
-                    "the certificate authority was modified concurrently; try again",
+                    "the certificate authority was modified concurrently",
                 )
             tx.update(changed)
 

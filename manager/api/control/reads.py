@@ -137,7 +137,7 @@ class Reads:
     def _get_cluster(self, request: control.GetClusterRequest) -> control.GetClusterResponse:
         cluster = next(iter(self._tables.all(Cluster)), None)
         if cluster is None:
-            raise CallError(Code.UNAVAILABLE, "the cluster is still being initialized; try again")
+            raise CallError(Code.UNAVAILABLE, "the cluster is still being initialized")
         return control.GetClusterResponse(
             cluster=cluster,
             leader_id=self._leader.node_id,

@@ -237,7 +237,7 @@ class Control:
                 def write() -> Any:
                     if pins is None:
                         # The request's images were not resolved or checked.
-                        raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
+                        raise CallError(Code.UNAVAILABLE, "the request ID has expired")
                     response = change(tx, digests.apply_pins(tx, request, pins, user), **inputs)
                     response = with_disk_alerts(
                         tx, digests.record_image_problems(tx, response, pins)

@@ -24,7 +24,7 @@ from skep.manager.api.dockerapi.calls import Calls
 from skep.manager.api.dockerapi.context import CONTROL, Context
 from skep.manager.api.dockerapi.core import requests
 from skep.manager.api.dockerapi.core.cluster import cluster_index
-from skep.manager.api.dockerapi.core.errors import OUT_OF_SEQUENCE
+from skep.manager.api.dockerapi.core.errors import OutOfSequence
 from skep.manager.api.dockerapi.core.filters import resolve
 from skep.manager.api.dockerapi.core.nodes import node_index
 from skep.manager.api.dockerapi.core.predefined_networks import is_predefined
@@ -112,7 +112,7 @@ class WriteHandlers:
         for _attempt in range(ATTEMPTS):
             service = resolve(self._context.tables, Service, ref)
             if index != spec_index(self._context.tables, service):
-                raise CallError(Code.ABORTED, OUT_OF_SEQUENCE)
+                raise OutOfSequence
             try:
                 await self._write_service(request, service)
             except CallError as error:
@@ -121,7 +121,7 @@ class WriteHandlers:
                 await self._context.barrier.wait(after_write=True)
             else:
                 return json_response({"Warnings": None})
-        raise CallError(Code.ABORTED, OUT_OF_SEQUENCE)
+        raise OutOfSequence
 
     async def _write_service(self, request: Request, service: Service) -> None:
         if request.query.get("rollback") == "previous":
@@ -270,7 +270,7 @@ class WriteHandlers:
         await self._context.authorize("UpdateNode")
         node = resolve(self._context.tables, Node, ref)
         if _parse_version(request) != node_index(self._context.tables, node):
-            raise CallError(Code.ABORTED, OUT_OF_SEQUENCE)
+            raise OutOfSequence
         desired = requests.node_change(node, request.object())
         if desired.role is not None:
             role = joining.SetNodeRoleRequest(ref=node.id, role=desired.role)
@@ -302,7 +302,7 @@ class WriteHandlers:
     async def _update_swarm(self, request: Request, _: str) -> Response:
         await self._context.authorize("UpdateNode")
         if _parse_version(request) != cluster_index(self._context.tables):
-            raise CallError(Code.ABORTED, OUT_OF_SEQUENCE)
+            raise OutOfSequence
         change = requests.swarm_change(self._context.tables, request.object())
         for role, name in ((NodeRole.WORKER, "Worker"), (NodeRole.MANAGER, "Manager")):
             if request.flag(f"rotate{name}Token"):

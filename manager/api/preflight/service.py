@@ -92,7 +92,7 @@ class Preflight:
         if not request.token:
             return codec.encode(response)
         if self._running >= CONCURRENT_LIMIT:
-            raise CallError(Code.RESOURCE_EXHAUSTED, "too many machines are joining; try again")
+            raise CallError(Code.RESOURCE_EXHAUSTED, "too many machines are joining")
         self._running += 1
         try:
             peers = await self._exchange(plan.assign_peers(view, checks, request.token))

@@ -31,7 +31,7 @@ Relay = Callable[[Stream, Stream, bytes], Awaitable[None]]
 
 def no_leader_error() -> CallError:
     """Return the error that a follower reports when the leader is unknown."""
-    return CallError(Code.UNAVAILABLE, "the cluster currently has no leader; try again")
+    return CallError(Code.UNAVAILABLE, "the cluster currently has no leader")
 
 
 class LeaderClient:

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from skep.api import codec
-from skep.domain import wire_text
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
@@ -27,7 +26,14 @@ from skep.domain.messages.execution import (
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.users import User
-from skep.errors import CallError, Code, StreamBroken
+from skep.errors import (
+    NODE_NOT_CONNECTED,
+    PORT_CLOSED,
+    CallError,
+    Code,
+    StreamBroken,
+    invalid_field,
+)
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.usage import SessionUsage
 from skep.manager.database.rpc.errors import failed_precondition
@@ -109,7 +115,7 @@ class ExecProxy:
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).request
         if request is None or not request.spec.argv:
-            raise CallError(Code.INVALID_ARGUMENT, "spec.argv: a command is required")
+            raise invalid_field("spec.argv", "a command is required")
         await self._run(stream, request, sessions)
 
     async def relay(self, stream: Stream, leader: Stream, frame: bytes) -> None:
@@ -182,7 +188,8 @@ class ExecProxy:
         """
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
-            raise failed_precondition(wire_text.node_not_connected(name))
+            message_text, details = f"node {name} is not connected", {NODE_NOT_CONNECTED: node_id}
+            raise CallError(Code.FAILED_PRECONDITION, message_text, details)
         with self._limiter_for(message).acquire(), self.usage.track(self._service_for(message)):
             pending = self._streams[message.stream_id] = _PendingStream(node_id)
             sessions.send(node_id, LeaderMessage(exec=message))
@@ -211,10 +218,11 @@ class ExecProxy:
     async def _pair(
         self, stream: Stream, pending: _PendingStream, on_accepted: OnAccepted | None
     ) -> None:
+        node = f"node {node_name(self.store.tables, pending.node_id)}"
         try:
             await self.env.clock.within(NODE_TIMEOUT_S, pending.arrived.wait())
         except TimeoutError:
-            raise CallError(Code.UNAVAILABLE, "the task's node is not responding") from None
+            raise CallError(Code.UNAVAILABLE, f"{node} is not responding") from None
         worker = pending.worker
         assert worker is not None
         has_exited = False
@@ -223,16 +231,15 @@ class ExecProxy:
             nonlocal has_exited, on_accepted
             if has_exited:
                 return None
-            frame = await self._receiver(worker, "the task's node")()
+            frame = await self._receiver(worker, node)()
             output = None if frame is None else codec.decode(ExecWorkerMessage, frame).output
             if output is None:
-                raise CallError(
-                    Code.UNKNOWN, "the task's node disconnected before the command exited"
-                )
+                raise CallError(Code.UNKNOWN, f"{node} disconnected before the command exited")
             if output.is_partial:
                 raise CallError(Code.UNKNOWN, output.problem)
             if output.problem:
-                raise failed_precondition(output.problem)
+                details = {PORT_CLOSED: "true"} if output.is_port_closed else None
+                raise CallError(Code.FAILED_PRECONDITION, output.problem, details)
             if on_accepted is not None:
                 await on_accepted()
                 on_accepted = None

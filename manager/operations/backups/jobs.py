@@ -121,7 +121,7 @@ def _parse_result(job: BackupJob, data: bytes) -> BackupResult:
 
 
 def _translate_error(error: Exception, stream: _JobStream, node: Node) -> CallError:
-    text = str(error)[:MESSAGE_LIMIT].replace("the task's node", f"node {node.name}")
+    text = str(error)[:MESSAGE_LIMIT]
     message = "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
     if isinstance(error, CallError) and not stream.has_started:
         return CallError(Code.UNAVAILABLE, message)

@@ -11,6 +11,7 @@ from skep.domain.base import SECOND_NS, NodeId, SessionId, TaskId
 from skep.domain.messages.session import StatusBatch
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
+from skep.explain.conditions import describe_status
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.statuses import store_reports
 
@@ -52,7 +53,7 @@ class Reports:
             if new is None:
                 continue
             states = old.status.state.value, new.status.state.value
-            reason = new.status.error or new.status.message
+            reason = new.status.error or describe_status(new.status)
             log.info("task=%s slot=%s from=%s to=%s why=%s", new.id, new.name, *states, reason)
             was_running = old.status.state is TaskState.RUNNING
             if not was_running and new.status.state is TaskState.RUNNING:

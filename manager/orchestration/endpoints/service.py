@@ -30,6 +30,7 @@ from skep.domain.messages.endpoints import (
     RouterFiles,
 )
 from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 from skep.domain.rows.nodes import Node, NodeState
@@ -85,7 +86,7 @@ class _Subscriber:
     sent: int
     applied: int
     wake: asyncio.Event = field(default_factory=asyncio.Event)
-    errors: tuple[str, ...] = ()
+    errors: tuple[NetproxyError, ...] = ()
     questions: list[NetworkQuery] = field(default_factory=list)
     managers: tuple[str, ...] = ()
     router: RouterFiles | None = None
@@ -427,7 +428,7 @@ class EndpointServer:
             subscriber.errors = errors
             if self._env.now() >= subscriber.errors_logged_at + ERROR_LOG_PERIOD_S:
                 subscriber.errors_logged_at = self._env.now()
-                first = list(errors[:LOGGED_ERRORS_LIMIT])
+                first = list(map(str, errors[:LOGGED_ERRORS_LIMIT]))
                 log.warning(
                     "netproxy=%s errors=%s count=%d", subscriber.node_id, first, len(errors)
                 )

@@ -84,7 +84,7 @@ def change(
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     if not is_scaling:
-        _add_revision(tx, changed, "updated")
+        _add_revision(tx, changed, "")
     return changed
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import EndpointUpdate, NetworkEntry, NodeEntry, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.runtime.backoff import backoff_delay
@@ -68,7 +69,7 @@ class PlaneApplied:
 
     now: float
     version: int
-    errors: tuple[str, ...] = ()
+    errors: tuple[NetproxyError, ...] = ()
     is_applied: bool = True
 
 
@@ -92,7 +93,7 @@ class SendApplied:
     """Acknowledge a version."""
 
     version: int
-    errors: tuple[str, ...] = ()
+    errors: tuple[NetproxyError, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +135,7 @@ class EndpointTable:
     def __init__(self) -> None:
         self.held = ClusterSnapshot()
         self.applied_version = 0
-        self.errors: tuple[str, ...] = ()
+        self.errors: tuple[NetproxyError, ...] = ()
         self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()  # `held.services`
         self._applying: int | None = None
         self._is_dirty = False  # `held` differs from what the data plane was last given
@@ -145,7 +146,7 @@ class EndpointTable:
         self._partial_bytes = 0
         self._is_connected = False
         self._needs_full_sync = False
-        self._acknowledged: tuple[int, tuple[str, ...]] | None = None
+        self._acknowledged: tuple[int, tuple[NetproxyError, ...]] | None = None
         self._behind_since: float | None = None
 
     def step(self, event: Event) -> list[Effect]:

@@ -6,14 +6,14 @@ failure or an external change to the kernel state.
 
 from __future__ import annotations
 
+from skep.domain.messages.netproxy_errors import NetproxyError, ingress_network_error
 from skep.errors import Rejected, Retryable
-from skep.netproxy.core.dataplane import mark_all_ports
 from skep.netproxy.kernel.adapters.links import Links
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.core.subnets import link_to
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
-from skep.netproxy.relay.adapters.pool import WORKER_ERROR_PREFIX, Relay
+from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.protocol import Listener
 
 
@@ -29,10 +29,10 @@ class Connectivity:
         # This node's link to the ingress network.
         self._ingress_link: TaskLink | None = None
 
-    async def connect(self, plan: KernelPlan) -> tuple[str, ...]:
+    async def connect(self, plan: KernelPlan) -> tuple[NetproxyError, ...]:
         """Set up the networks, peers and ingress link, and return any error messages."""
         desired = (plan.networks, plan.peers, plan.tunnel)
-        problems: tuple[str, ...] = ()
+        problems: tuple[NetproxyError, ...] = ()
         try:
             # Always check the tunnel, because its process may have died.
             if plan.tunnel is not None or desired != self._connected:
@@ -48,16 +48,16 @@ class Connectivity:
                     await self._links.ensure_ingress(link)
                     self._ingress_link = link
         except (OSError, Retryable, Rejected) as error:
-            problems = (f"networks: {error}",)
-        return mark_ingress_problems(plan, problems)
+            problems = (ingress_network_error(f"networks: {error}"),)
+        return problems
 
-    async def serve(self, plan: KernelPlan) -> tuple[str, ...]:
+    async def serve(self, plan: KernelPlan) -> tuple[NetproxyError, ...]:
         """Apply the plan's listeners to the relay and return any error messages."""
         has_all_workers = len(self._relay.worker_pids) == self._relay.worker_count
         if plan.listeners is self._served and has_all_workers:
             return ()
         self._served = None
-        problems = mark_all_ports(await self._relay.serve(plan.listeners), WORKER_ERROR_PREFIX)
+        problems = await self._relay.serve(plan.listeners)
         self._served = None if problems else plan.listeners
         return problems
 
@@ -68,9 +68,3 @@ class Connectivity:
     def forget(self) -> None:
         """Invalidate all cached state after an external change to the kernel state."""
         self._connected = self._served = self._ingress_link = None
-
-
-def mark_ingress_problems(plan: KernelPlan, problems: tuple[str, ...]) -> tuple[str, ...]:
-    """Prefix ingress network errors to indicate that they affect all published ports."""
-    prefixes = (f"network {plan.ingress.network_id}: ",) if plan.ingress is not None else ()
-    return mark_all_ports(problems, "networks: ", *prefixes)

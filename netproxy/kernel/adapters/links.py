@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from typing import TypeVar
 
+from skep.domain.messages.netproxy_errors import NetproxyError, ingress_network_error, node_error
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.links.adapters.egress import Egress, ensure_ingress
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
@@ -21,7 +22,7 @@ from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace, Tasks
 from skep.netproxy.kernel.links.core.gateway import Gateway
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.observed import ObservedLinks
-from skep.netproxy.kernel.links.core.overlay_plan import Underlay, desired_overlays
+from skep.netproxy.kernel.links.core.overlay_plan import OverlayError, Underlay, desired_overlays
 from skep.netproxy.kernel.links.core.overlays import Port, TaskLink, diff, reason
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption, WireGuard
 from skep.netproxy.kernel.wireguard.core import Tunnel
@@ -78,7 +79,7 @@ class Links:
         """Return why WireGuard cannot have its UDP port, or "" if it can."""
         return "" if self._wireguard is None else self._wireguard.port.find_conflict()
 
-    async def apply(self, plan: KernelPlan) -> tuple[str, ...]:
+    async def apply(self, plan: KernelPlan) -> tuple[NetproxyError, ...]:
         """Reconcile networks, peers and the tunnel with the plan, and return any error messages.
 
         Applying the same plan again retries the steps that failed.
@@ -151,7 +152,7 @@ class Links:
 
     async def differences(
         self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
-    ) -> tuple[str, ...]:
+    ) -> tuple[NetproxyError, ...]:
         """Reread the kernel state and describe how it differs from the plan and the tasks' links.
 
         Raises OSError.
@@ -180,12 +181,12 @@ class Links:
         if self._encryption.driver is not None:
             self._wireguard = WireGuard(sandbox, self._encryption)
 
-    def _apply(self, plan: KernelPlan) -> tuple[str, ...]:
+    def _apply(self, plan: KernelPlan) -> tuple[NetproxyError, ...]:
         sandbox = self._parts[0]
         try:
             sandbox.ensure_read()
         except OSError as error:
-            return (f"failed to read the sandbox of node {self._config.node}: {error}",)
+            return (node_error(f"failed to read the sandbox of node {self._config.node}: {error}"),)
         underlay = self._underlay(plan.tunnel)
         if underlay.tunnel:
             assert self._wireguard is not None
@@ -194,15 +195,16 @@ class Links:
                 self._wireguard.ensure(plan.tunnel)
             except (OSError, ValueError) as error:
                 underlay = replace(underlay, tunnel="", no_tunnel_reason=str(error))
-        desired, problems = desired_overlays(plan.networks, plan.peers, underlay, sandbox.overlays)
-        problems.extend(sandbox.execute(diff(desired, sandbox.overlays)))
+        desired, invalid = desired_overlays(plan.networks, plan.peers, underlay, sandbox.overlays)
+        failed = sandbox.execute(diff(desired, sandbox.overlays))
+        problems = _network_errors(plan, (*invalid, *failed))
         if self._wireguard is not None and not any(
             network.is_encrypted for network in plan.networks
         ):
             try:
                 self._wireguard.remove()
             except OSError as error:
-                problems.append(f"WireGuard: {error}")
+                problems.append(node_error(f"WireGuard: {error}"))
         return tuple(problems)
 
     def _underlay(self, tunnel: Tunnel | None) -> Underlay:
@@ -224,21 +226,37 @@ class Links:
 
     def _differences(
         self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
-    ) -> tuple[str, ...]:
+    ) -> tuple[NetproxyError, ...]:
         sandbox, egress, namespaces = self._parts
         observed = sandbox.read()
         underlay = self._underlay(plan.tunnel)
-        desired, problems = desired_overlays(plan.networks, plan.peers, underlay, observed.overlays)
+        desired, invalid = desired_overlays(plan.networks, plan.peers, underlay, observed.overlays)
+        problems = _network_errors(plan, invalid)
         host_interfaces = (HOST_INGRESS,) if plan.ingress_address else ()
         problems += [
-            f"networks: interface {name} is missing on this node"
+            ingress_network_error(f"networks: interface {name} is missing on this node")
             for name in egress.missing(host_interfaces)
         ]
         if self._wireguard is not None and plan.tunnel is not None:
-            problems.extend(self._wireguard.differences(plan.tunnel))
-        problems.extend(map(reason, diff(desired, observed.overlays)))
-        problems.extend(_task_differences(tasks, observed.ports.values(), namespaces.attached()))
+            problems.extend(map(node_error, self._wireguard.differences(plan.tunnel)))
+        steps = diff(desired, observed.overlays)
+        problems += _network_errors(
+            plan, (OverlayError(step.network_id, reason(step)) for step in steps)
+        )
+        problems.extend(
+            map(
+                node_error, _task_differences(tasks, observed.ports.values(), namespaces.attached())
+            )
+        )
         return tuple(problems)
+
+
+def _network_errors(plan: KernelPlan, errors: Iterable[OverlayError]) -> list[NetproxyError]:
+    ingress_id = None if plan.ingress is None else plan.ingress.network_id
+    return [
+        ingress_network_error(message) if network_id == ingress_id else node_error(message)
+        for network_id, message in errors
+    ]
 
 
 def _task_differences(

@@ -25,7 +25,12 @@ from typing import TypeVar
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import NetworkEntry
-from skep.domain.wire_text import ALL_PORTS
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+    all_ports_error,
+    node_error,
+    service_error,
+)
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult
@@ -34,7 +39,7 @@ from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, has_external_access
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters.connections import TaskConnections
-from skep.netproxy.kernel.adapters.connectivity import Connectivity, mark_ingress_problems
+from skep.netproxy.kernel.adapters.connectivity import Connectivity
 from skep.netproxy.kernel.adapters.counters import Counters, Owners
 from skep.netproxy.kernel.adapters.dns_port import redirect_dns_port
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
@@ -184,7 +189,7 @@ class KernelPlane:
         """The MTU of the interface that carries overlay traffic."""
         return self._parts.links.underlay_mtu
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         async with self._lock:
             plan = self._plan = self._planner.plan(snapshot)
             self._expected = snapshot.tasks
@@ -267,18 +272,16 @@ class KernelPlane:
 
         return await asyncio.get_running_loop().run_in_executor(None, connect_in_namespace)
 
-    async def differences(self) -> tuple[str, ...]:
+    async def differences(self) -> tuple[NetproxyError, ...]:
         async with self._lock:
             plan, tasks = self._plan, dict(self._tasks)
             links: dict[str, tuple[TaskLink, ...]] = {i: tasks[i].links for i in tasks}
             try:
-                problems = mark_ingress_problems(
-                    plan, await self._parts.links.differences(plan, links)
-                )
+                problems = await self._parts.links.differences(plan, links)
                 problems += await self.host.differences() if self._is_applied else ()
                 problems += await self._blocking(self._rule_differences, plan, tasks)
             except (OSError, Rejected, Retryable) as error:
-                problems = (f"{ALL_PORTS}: failed to read kernel state: {error}",)
+                problems = (all_ports_error(f"failed to read kernel state: {error}"),)
             if problems:
                 # The caches are stale, so make the next `apply` reread the kernel state.
                 self._parts.connectivity.forget()
@@ -329,12 +332,12 @@ class KernelPlane:
         assert self._opened is not None, "the data plane is not open"
         return self._opened
 
-    async def _connect(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def _connect(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Set up the plan's networks. They are filtered first, so that they are never exposed."""
         problems = await self.host.protect(self._plan, snapshot.nodes)
-        return problems + await self._parts.connectivity.connect(self._plan)
+        return (*map(node_error, problems), *await self._parts.connectivity.connect(self._plan))
 
-    async def _route_new_subnets(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def _route_new_subnets(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Add routes to attached tasks for any subnets that were added to their networks.
 
         Returns any error messages. The affected tasks keep their existing routes, and the next call
@@ -350,7 +353,7 @@ class KernelPlane:
                     self._parts.vips.attach(updated.scope, self._plan.vips)
                     self._tasks[task_id] = updated
             except (Retryable, ValueError) as error:
-                problems.append(f"{task.request.service_name}: {error}")
+                problems.append(service_error(task.request.service_name, str(error)))
         self._widened = None if problems else self._plan.networks
         return tuple(problems)
 
@@ -398,7 +401,7 @@ class KernelPlane:
 
     def _write_rules(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
-    ) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    ) -> tuple[tuple[str, ...], tuple[NetproxyError, ...]]:
         """Write the rules, and return the failures and any conflicts with third-party rules."""
         is_all = self._expected <= tasks.keys()
         ingress, vips = self._parts.ingress, self._parts.vips
@@ -406,11 +409,11 @@ class KernelPlane:
         try:
             problems = ingress.apply(self._desired_ingress(plan, tasks))
         except Rejected as error:
-            return (*failures, f"{ALL_PORTS}: {error}"), ()
-        conflicts = ingress.conflicts
-        failures += tuple(p for p in problems if p not in conflicts)
+            return (*failures, str(error)), ()
+        failures += tuple(p for p in problems if p not in ingress.conflicts)
+        conflicts = tuple(map(all_ports_error, ingress.conflicts))
         if is_all and not failures:
-            conflicts += self._parts.switch.apply(plan.vips, _scopes(tasks))
+            conflicts += tuple(map(node_error, self._parts.switch.apply(plan.vips, _scopes(tasks))))
         return failures, conflicts
 
     def _desired_ingress(
@@ -449,11 +452,11 @@ class KernelPlane:
 
     def _rule_differences(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
-    ) -> tuple[str, ...]:
+    ) -> tuple[NetproxyError, ...]:
         vip_differences = self._parts.vips.differences(plan.vips, _scopes(tasks))
         desired = self._desired_ingress(plan, tasks)
         observed = self._parts.ingress.observe(desired.tasks)
-        return (*vip_differences, *differences(desired, observed))
+        return (*map(node_error, vip_differences), *differences(desired, observed))
 
     async def _blocking(self, work: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._rules, work, *arguments)

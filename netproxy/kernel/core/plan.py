@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError, node_error, port_error
 from skep.domain.rows.datapaths import PathState
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.probes import PathKey
@@ -61,7 +62,7 @@ class KernelPlan:
     """This node's address on the ingress network, or ""."""
     tunnel: Tunnel | None = None
     """The WireGuard tunnel, if any network is encrypted."""
-    problems: tuple[str, ...] = ()
+    problems: tuple[NetproxyError, ...] = ()
     """Error messages from planning."""
     vip_names: Mapping[VipKey, str] = field(default_factory=dict)
     """The service name for each virtual IP, used to label counters."""
@@ -77,7 +78,7 @@ class _Claimed:
 
     ports: tuple[IngressPort, ...]
     listeners: tuple[Listener, ...]
-    problems: tuple[str, ...]
+    problems: tuple[NetproxyError, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +91,8 @@ class _NodesPlan:
     sources: tuple[SourceRoute, ...]
     tunnel: Tunnel
     mesh_paths: Mapping[NodeId, MeshPath]
-    tunnel_problems: tuple[str, ...]
-    problems: tuple[str, ...]
+    tunnel_problems: tuple[NetproxyError, ...]
+    problems: tuple[NetproxyError, ...]
     narrow_mtus: Mapping[str, int]
 
 
@@ -239,18 +240,19 @@ class Planner:
     def _plan_nodes(self, ingress: NetworkEntry | None, address: str) -> _NodesPlan:
         sources = tuple(_sources(ingress, self._nodes.values()))
         routable = tuple(s for s in sources if 0 < s.number <= NODE_NUMBER_LIMIT)
-        problems: tuple[str, ...] = ()
+        problems: tuple[NetproxyError, ...] = ()
         if len(routable) < len(sources):
-            problems = (
-                "cannot route replies through some nodes: their ingress addresses are out of range",
+            message = (
+                "cannot route replies through some nodes: their ingress addresses are out of range"
             )
+            problems = (node_error(message),)
         prefix_length = common_prefix(ingress) if ingress is not None else 0
         mtus = _narrow_mtus(self._nodes.get(self._node_id), self._nodes.values())
         return _NodesPlan(routable, *self._tunnel(address, prefix_length), problems, mtus)
 
     def _tunnel(
         self, address: str, prefix_length: int
-    ) -> tuple[Tunnel, dict[NodeId, MeshPath], tuple[str, ...]]:
+    ) -> tuple[Tunnel, dict[NodeId, MeshPath], tuple[NetproxyError, ...]]:
         """Return the WireGuard tunnel configuration, the mesh's paths, and errors in keys.
 
         All nodes that support encryption are peers, except for those that a mesh relays to.
@@ -295,20 +297,20 @@ class Planner:
         peers.update((path.key, path.peer) for path in paths.values() if path.peer is not None)
         is_mesh = own is not None and own.mesh is not None
         tunnel = Tunnel(address, prefix_length, peers, is_mesh, own is not None and own.is_relay)
-        return tunnel, paths, tuple(problems)
+        return tunnel, paths, tuple(map(node_error, problems))
 
     def _claims(self) -> _Claimed:
         """Assign ports to services. On a transient conflict, the lower service ID wins."""
-        problems: dict[str, None] = {}
+        problems: dict[NetproxyError, None] = {}
         listeners: dict[Key, Listener] = {}
         for _, part in sorted(self._claiming.items(), key=_by_id):
             problems.update(dict.fromkeys(part.problems))
             for listener in part.listeners:
                 holder = listeners.setdefault(listener.key, listener).service_name
                 if holder != part.name:
-                    problems[f"{part.name}: port {listener.port}: already in use by {holder}"] = (
-                        None
-                    )
+                    problems[
+                        port_error(part.name, listener.port, f"already in use by {holder}")
+                    ] = None
         return _Claimed(
             ports=tuple(map(_ingress_port, filter(_is_translated, listeners.values()))),
             listeners=tuple(listeners.values()),

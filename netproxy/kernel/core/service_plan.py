@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import NetworkId, NodeId, replace
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry, NodeEntry, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError, port_error, service_error
 from skep.domain.rows.datapaths import PathState
 from skep.domain.spec.service import PortMode
 from skep.netproxy.core.holding import HOLDER_ID, HeldService
@@ -35,7 +36,7 @@ class ServicePlan:
     peers: Mapping[tuple[NetworkId, str], Peer] = field(default_factory=dict)
     vips: Mapping[VipKey, tuple[str, ...]] = field(default_factory=dict)
     listeners: tuple[Listener, ...] = ()
-    problems: tuple[str, ...] = ()
+    problems: tuple[NetproxyError, ...] = ()
 
     @property
     def claims(self) -> tuple[object, ...]:
@@ -73,7 +74,7 @@ class PlanContext:
 def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan:
     """Return the plan for one service."""
     ingress = context.ingress
-    problems: dict[str, None] = {}
+    problems: dict[NetproxyError, None] = {}
     vips = {}
     # An untranslated virtual IP leads to the holder; see `skep.netproxy.sleep.core.rules`.
     for vip in () if isinstance(service, HeldService) else service.vips:
@@ -86,7 +87,7 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
         if port.published is None:
             continue
         if ingress is None:
-            problems[f"{service.name}: port {port.published}: no ingress network yet"] = None
+            problems[port_error(service.name, port.published, "no ingress network yet")] = None
             continue
         is_host = port.mode is PortMode.HOST
         candidates = tuple(
@@ -118,17 +119,17 @@ def _forward_to_holder(service: HeldService, held: Listener) -> Listener:
 
 
 def _peers_of(
-    context: PlanContext, service: ServiceEndpoints, problems: dict[str, None]
+    context: PlanContext, service: ServiceEndpoints, problems: dict[NetproxyError, None]
 ) -> Iterator[tuple[NetworkId, Peer]]:
     for endpoint in (*service.endpoints, *service.others):
         if endpoint.node_id == context.node_id or not endpoint.attachments:
             continue
         node = context.nodes.get(endpoint.node_id)
         if node is None or not node.address:
-            problems[
-                f"{service.name}: task {endpoint.task_id} is unreachable: node {endpoint.node_id} "
-                "has no address"
-            ] = None
+            message = (
+                f"task {endpoint.task_id} is unreachable: node {endpoint.node_id} has no address"
+            )
+            problems[service_error(service.name, message)] = None
             continue
         for attachment in endpoint.attachments:
             network = context.networks.get(attachment.network_id)
@@ -137,10 +138,11 @@ def _peers_of(
             elif node.wireguard_key and node.ingress_address:
                 yield attachment.network_id, Peer(attachment.address, node.ingress_address)
             else:
-                problems[
-                    f"{service.name}: tasks on node {node.name or node.node_id} are unreachable: "
+                message = (
+                    f"tasks on node {node.name or node.node_id} are unreachable: "
                     f"network {network.name} is encrypted, but that node has no WireGuard key"
-                ] = None
+                )
+                problems[service_error(service.name, message)] = None
 
 
 def _addresses(endpoints: Iterable[Endpoint], network_id: NetworkId) -> Iterator[str]:

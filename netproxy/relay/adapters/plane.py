@@ -12,14 +12,14 @@ from functools import partial
 from skep.domain.address import relay_dns, relay_vip
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.wire_text import ALL_PORTS
+from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 from skep.netproxy.core.addressing import RelayAddressing
-from skep.netproxy.core.dataplane import AttachResult, mark_all_ports
+from skep.netproxy.core.dataplane import AttachResult
 from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encryption
 from skep.netproxy.linux.connections import is_busy, time_connection
 from skep.netproxy.linux.owners import except_from_tasks
-from skep.netproxy.relay.adapters.pool import WORKER_ERROR_PREFIX, Relay
+from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.listeners import ListenerTable
 
 # The DNS server's port, with and without permission to bind privileged ports.
@@ -63,11 +63,11 @@ class RelayPlane:
         """Return the DNS server address for the zone set with the given index."""
         return relay_dns(self._block, self._node_number, set_number), self._dns_port
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         listeners, problems = self._listeners.build(snapshot)
         self._relay.set_services(snapshot)
         errors = await self._relay.serve(listeners)
-        return mark_all_ports((*problems, *errors), WORKER_ERROR_PREFIX)
+        return (*problems, *errors)
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
         """Reject encrypted networks. The relay needs no per-task setup."""
@@ -97,10 +97,10 @@ class RelayPlane:
         """Time a direct connection to the endpoint, which is always on this machine."""
         return await time_connection(address, port, deadline_s)
 
-    async def differences(self) -> tuple[str, ...]:
+    async def differences(self) -> tuple[NetproxyError, ...]:
         """Report missing relay workers, the only possible drift in this data plane."""
         missing = self._relay.worker_count - len(self._relay.worker_pids)
-        return (f"{ALL_PORTS}: {missing} relay workers are not running",) if missing else ()
+        return (all_ports_error(f"{missing} relay workers are not running"),) if missing else ()
 
     def facts(self) -> tuple[str, ...]:
         relay = self._relay

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from skep.domain.address import format_address
 from skep.domain.base import NodeId
+from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error, port_error
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.adapters.listeners import OWNER_UID, ListenerSockets
 from skep.netproxy.relay.adapters.process import WorkerProcess
@@ -48,8 +50,6 @@ FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
 STABLE_AFTER_S = 10.0
 DRAIN_POLL_S = 0.01
-# Errors with this prefix concern a worker, and therefore affect every listener.
-WORKER_ERROR_PREFIX = "relay worker "
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +92,11 @@ class Relay:
         """
         self._ports.update(snapshot, self.config.node_id)
 
-    async def serve(self, listeners: Sequence[Listener]) -> tuple[str, ...]:
+    async def serve(self, listeners: Sequence[Listener]) -> tuple[NetproxyError, ...]:
         """Replace the listeners and return any errors, with the guarantees of `Dataplane.apply`."""
         if self._is_closing:
             return ()
-        errors: list[str] = []
+        errors: list[NetproxyError] = []
         change = self._plan.update(listeners)
         opened = self._sync_sockets(errors)
         for worker in self._workers.values():
@@ -109,7 +109,9 @@ class Relay:
         # All workers apply the change concurrently.
         pending = [(worker, worker.send_apply(change)) for worker in self._workers.values()]
         missing = set(range(self.worker_count)) - self._workers.keys()
-        errors += [f"{WORKER_ERROR_PREFIX}{number} is not running" for number in sorted(missing)]
+        errors += [
+            all_ports_error(f"relay worker {number} is not running") for number in sorted(missing)
+        ]
         waiters = [self._env.spawn("apply", self._wait_for_ack(*item)) for item in pending]
         if waiters:
             await asyncio.wait(waiters)
@@ -162,7 +164,7 @@ class Relay:
         if self._supervisors:
             await asyncio.wait(self._supervisors)
 
-    def _sync_sockets(self, errors: list[str]) -> list[Key]:
+    def _sync_sockets(self, errors: list[NetproxyError]) -> list[Key]:
         """Open and close listening sockets to match the plan, and return the new addresses."""
         for address in self._sockets.addresses:
             if address not in self._plan.listeners:
@@ -172,8 +174,8 @@ class Relay:
         opened = []
         for address in self._plan.listeners.keys() - set(self._sockets.addresses):
             listener = self._plan.listeners[address]
-            if reason := self._open(address, shared=listener.is_shared):
-                errors.append(f"{listener.service_name}: port {address.port}: {reason}")
+            if error := self._open(address, listener):
+                errors.append(error)
             else:
                 opened.append(address)
                 log.info(
@@ -181,15 +183,19 @@ class Relay:
                 )
         return opened
 
-    def _open(self, address: Key, *, shared: bool) -> str:
-        """Listen on an address. Return an error message, or "" on success."""
+    def _open(self, address: Key, listener: Listener) -> NetproxyError | None:
+        """Listen on an address, and return the error if that fails."""
         if reason := self._ports.conflict(address):
-            return reason
+            return port_error(listener.service_name, address.port, reason, is_held=True)
         try:
-            self._sockets.open(address, shared=shared)
+            self._sockets.open(address, shared=listener.is_shared)
         except OSError as error:
-            return self._ports.record_failure(address, error)
-        return ""
+            reason, is_held = (
+                self._ports.record_failure(address, error),
+                error.errno == errno.EADDRINUSE,
+            )
+            return port_error(listener.service_name, address.port, reason, is_held=is_held)
+        return None
 
     # ---------------------------------------------------------------------------------- workers
 
@@ -238,7 +244,7 @@ class Relay:
 
     async def _wait_for_ack(
         self, worker: WorkerProcess, response: asyncio.Future[WorkerMessage | None]
-    ) -> tuple[str, ...]:
+    ) -> tuple[NetproxyError, ...]:
         """Wait for a worker to acknowledge a change, killing it on timeout. Return any errors."""
         timeout_s = RESPONSE_TIMEOUT_S if worker.has_responded else START_TIMEOUT_S
         reason = "exited"
@@ -249,7 +255,7 @@ class Relay:
             reason = f"did not respond within {timeout_s:g} s"
         worker.kill()
         await worker.wait()
-        return (f"{WORKER_ERROR_PREFIX}{worker.number} {reason}; restarting it",)
+        return (all_ports_error(f"relay worker {worker.number} {reason}; restarting it"),)
 
     async def _supervise(self, number: int) -> None:
         """Keep worker `number` running, restarting it with backoff."""

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Iterable
 
 from skep.domain.base import NodeId, Struct, decoder, encode
-from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.linux.port_holders import port_holders
 from skep.netproxy.relay.core.protocol import Key
@@ -23,6 +22,8 @@ log = logging.getLogger(__name__)
 FILE, FORMAT = "held-ports", 1
 # After this delay, the previous netproxy's sockets are closed, even if it was killed.
 REPLACED_S = 10.0
+PORT_IN_USE = "Address already in use"
+PORT_KEPT = "kept free for a program of this node that had it before"
 
 
 class SavedPorts(Struct, frozen=True, kw_only=True):

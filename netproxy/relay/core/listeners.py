@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from skep.domain.address import Address, parse_host
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.messages.netproxy_errors import NetproxyError, port_error, service_error
 from skep.domain.rows.objects import Vip
 from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Rejected
@@ -44,13 +45,15 @@ class ListenerTable:
         self._vip_address = vip_address
         self._services: Mapping[ServiceId, ServiceEndpoints] = {}
         self._desired: dict[ServiceId, tuple[Listener, ...]] = {}
-        self._problems: dict[ServiceId, tuple[str, ...]] = {}
+        self._problems: dict[ServiceId, tuple[NetproxyError, ...]] = {}
         # The services that claim each address, and the listener that currently holds it.
         self._claims: dict[Key, dict[ServiceId, Listener]] = {}
         self._listeners: dict[Key, Listener] = {}
-        self._conflicts: dict[Key, tuple[str, ...]] = {}
+        self._conflicts: dict[Key, tuple[NetproxyError, ...]] = {}
 
-    def build(self, snapshot: ClusterSnapshot) -> tuple[tuple[Listener, ...], tuple[str, ...]]:
+    def build(
+        self, snapshot: ClusterSnapshot
+    ) -> tuple[tuple[Listener, ...], tuple[NetproxyError, ...]]:
         """Return the listeners, and error messages for anything that cannot be served."""
         touched, self._services = changed(self._services, snapshot.services), snapshot.services
         keys: set[Key] = set()
@@ -58,7 +61,7 @@ class ListenerTable:
             keys |= self._update(service_id, self._services.get(service_id))
         self._assign(keys)
         by_service, by_key = sorted(self._problems.items()), sorted(self._conflicts.items())
-        problems = (text for _, texts in (*by_service, *by_key) for text in texts)
+        problems = (error for _, errors in (*by_service, *by_key) for error in errors)
         return tuple(self._listeners.values()), tuple(dict.fromkeys(problems))
 
     def _update(self, service_id: ServiceId, service: ServiceEndpoints | None) -> set[Key]:
@@ -69,7 +72,7 @@ class ListenerTable:
             del self._claims[key][service_id]
         if service is None:
             return before
-        problems: dict[str, None] = {}
+        problems: dict[NetproxyError, None] = {}
         desired = tuple(self._listeners_of(service, problems))
         if problems:
             self._problems[service_id] = tuple(problems)
@@ -102,8 +105,11 @@ class ListenerTable:
             self._listeners[key] = holder
             if len(claims) > 1:
                 self._conflicts[key] = tuple(
-                    f"{claim.service_name}: port {claim.port}: already in use by service "
-                    f"{holder.service_name}"
+                    port_error(
+                        claim.service_name,
+                        claim.port,
+                        f"already in use by service {holder.service_name}",
+                    )
                     for claim in claims
                     if claim is not holder
                 )
@@ -111,7 +117,7 @@ class ListenerTable:
             self._listeners = dict(sorted(self._listeners.items()))
 
     def _listeners_of(
-        self, service: ServiceEndpoints, problems: dict[str, None]
+        self, service: ServiceEndpoints, problems: dict[NetproxyError, None]
     ) -> Iterator[Listener]:
         vips = [self._vip_address(vip) for vip in service.vips]
         candidates = tuple(_candidates(service, problems))
@@ -138,12 +144,15 @@ class ListenerTable:
         assert self._desired.keys() | self._problems.keys() <= self._services.keys()
 
 
-def _candidates(service: ServiceEndpoints, problems: dict[str, None]) -> Iterator[Candidate]:
+def _candidates(
+    service: ServiceEndpoints, problems: dict[NetproxyError, None]
+) -> Iterator[Candidate]:
     for endpoint in sorted(service.endpoints, key=lambda e: e.task_id):
         try:
             address = parse_host(endpoint.address)
         except Rejected as error:
-            problems[f"{service.name}: task {endpoint.task_id} is unreachable: {error}"] = None
+            message = f"task {endpoint.task_id} is unreachable: {error}"
+            problems[service_error(service.name, message)] = None
         else:
             yield Candidate(task_id=endpoint.task_id, address=address)
 

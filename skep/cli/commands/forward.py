@@ -21,6 +21,7 @@ from skep.client.execution import CHUNK_BYTES
 from skep.client.forwarding import Connection
 from skep.domain.address import format_address
 from skep.domain.rows.objects import Task
+from skep.errors import PORT_CLOSED
 
 PORT_LIMIT = 65535
 # How long a new connection waits while its task is being replaced.
@@ -103,7 +104,7 @@ class _Forwarder:
         try:
             connection = await self._cluster.tasks.connect(self.task.id, port)
         except client.FailedPrecondition as error:
-            if not str(error).endswith("connection refused"):
+            if PORT_CLOSED not in error.details:
                 raise
             warn(str(error))
         else:

@@ -56,7 +56,7 @@ def fields(
         return differ.summary(differ.release_changes(before.spec, revision.spec)) if before else ""
 
     def description(of: Revision) -> str:
-        return of.note if of.note not in ("", "updated") else changes(of) or of.note
+        return of.note or changes(of) or "updated"
 
     return (
         Field(

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from skep.cli.cluster import session, storage_notes
 from skep.cli.commands import preview
 from skep.cli.commands.stack import stack_sources
-from skep.cli.errors import Exit, Failure, as_failure
+from skep.cli.errors import Exit, failure_with_message
 from skep.cli.files.stack_loading import check_name, stack_reader
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
@@ -76,9 +76,8 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
                 preview=preview.identify(stack.spec.name, options),
             )
         except ClientError as error:
-            failure = as_failure(error)
-            assert failure is not None
-            raise Failure(with_file_location(str(failure), stack), failure.code) from None
+            message = with_file_location(error.message, error.field, stack)
+            raise failure_with_message(error, message) from None
 
     return plan
 

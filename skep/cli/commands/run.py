@@ -18,6 +18,7 @@ from skep.cli.terminal.output import note
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.oneoffs import OneOffSpec, OneOffView
+from skep.explain.conditions import describe_status
 from skep.explain.text import ago, printable, to_seconds
 from skep.listing.fields import Field
 
@@ -132,7 +133,7 @@ class _AttachedRun:
 
     def _report(self, view: OneOffView) -> None:
         self._run_id = view.service.id
-        message = view.task.status.error or view.task.status.message
+        message = view.task.status.error or describe_status(view.task.status)
         if self._loop.time() - self._started_at > QUIET_S and message != self._last_message:
             self._last_message = message
             note(f"skep: {view.name}: {printable(message)}")

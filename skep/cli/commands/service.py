@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
 from skep.cli.cluster import project, session
-from skep.cli.errors import Exit, Failure, as_failure
+from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.options import RolloutOptions
 from skep.cli.parser.options import COUNT_DIGITS
 from skep.cli.parser.service import (
@@ -45,6 +45,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import PROCESS, ServiceSpec, UpdatePolicy
 from skep.explain.autoscale import MANUAL_SCALE_NOTE
+from skep.explain.conditions import explain_status
 
 
 @session.on_cluster
@@ -168,11 +169,8 @@ def _map_errors_to_flags(*, is_new: bool) -> Iterator[None]:
     try:
         yield
     except (AlreadyExists, InvalidArgument, FailedPrecondition) as error:
-        failure = as_failure(error)
-        assert failure is not None
-        raise Failure(
-            flags.replace_field_with_flag(str(failure), is_new=is_new), failure.code
-        ) from None
+        message = flags.replace_field_with_flag(error.message, error.field, is_new=is_new)
+        raise failure_with_message(error, message) from None
 
 
 def scale(options: ServiceScaleOptions) -> None:
@@ -405,7 +403,7 @@ async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId])
             task = await cluster.tasks.get(old)
             if task.is_wanted and old != new:
                 status = (await cluster.tasks.get(new)).status
-                reason = status.error or status.message or status.state.value
+                reason = explain_status(status)
                 problems.append(
                     f"{task.name} was not replaced and is still running: its replacement did not "
                     f"become ready: {reason}"

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from skep import client, stackfile
 from skep.cli.cluster import deletion, selection, service_wait, session, stack_wait, storage_notes
 from skep.cli.commands import preview
-from skep.cli.errors import Exit, Failure, as_failure
+from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.files.stack_loading import (
     Sources,
     check_name,
@@ -137,9 +137,8 @@ async def deploy_and_wait(
             preview=preview.identify(spec.name, options),
         )
     except client.ClientError as error:
-        failure = as_failure(error)
-        assert failure is not None
-        raise Failure(with_file_location(str(failure), stack), failure.code) from None
+        message = with_file_location(error.message, error.field, stack)
+        raise failure_with_message(error, message) from None
     runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)
     _note(f"image for {name}: {run.image}" for name, run in runs if run.image)
     _note(f"skep: warning: {note}" for note in (*response.image_notes, *response.backup_notes))

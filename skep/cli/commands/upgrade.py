@@ -19,10 +19,10 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import UpgradeOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
-from skep.domain import wire_text
 from skep.domain.base import lookup
 from skep.domain.messages.managers import ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node
+from skep.errors import NODE_NOT_CONNECTED
 from skep.machine.packages import PackageFile, read_package
 
 # Maps uname(1) architectures to their Debian names.
@@ -203,7 +203,7 @@ async def _send_package(
         try:
             await cluster.nodes.upgrade(target.node.id, package.release, package.data)
         except client.FailedPrecondition as error:
-            if wire_text.is_node_not_connected(error.message) and time.monotonic() < deadline:
+            if NODE_NOT_CONNECTED in error.details and time.monotonic() < deadline:
                 current = await _refresh_target(cluster, target)
                 if current is None or not current.problem:
                     await asyncio.sleep(session.POLL_INTERVAL_S)

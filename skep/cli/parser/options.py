@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from skep.cli.options import ClusterOptions, Options
 from skep.cli.parser.parser import Parser as Parser
+from skep.errors import relabel_field
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ def _list_format(text: str) -> str:
         try:
             listformat.check(text)
         except Failure as error:
-            raise argparse.ArgumentTypeError(str(error).removeprefix("--format: ")) from None
+            raise argparse.ArgumentTypeError(relabel_field(str(error), "--format", "")) from None
     return text
 
 

@@ -14,7 +14,6 @@ from skep.cli.parser.service_options import (
 )
 from skep.cli.spec import autoscale, lists
 from skep.cli.spec.lists import named_values, read
-from skep.domain import wire_text
 from skep.domain.base import pairs, replace
 from skep.domain.options import values
 from skep.domain.options.containertypes import NETWORK_MODES
@@ -39,6 +38,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
+from skep.errors import relabel_field
 
 # Options of `service update` that do not affect the spec.
 _NON_SPEC_OPTIONS = frozenset(
@@ -104,13 +104,12 @@ def missing_item_warnings(options: ServiceUpdateOptions, spec: ServiceSpec) -> l
     ]
 
 
-def replace_field_with_flag(message: str, *, is_new: bool) -> str:
+def replace_field_with_flag(message: str, field: str, *, is_new: bool) -> str:
     """Replace the field path in a manager's error message with the flag that sets the field.
 
     Uses the flags of `service create` if `is_new`, and those of `service update` otherwise.
     """
-    path, problem = wire_text.split_subject(message)
-    path = re.sub(r"\[[0-9]+\]", "", path.removeprefix("spec."))
+    path = re.sub(r"\[[0-9]+\]", "", field.removeprefix("spec."))
     flags = {
         option.field: f"--{flag.name}{'-add' if flag.removal and not is_new else ''}"
         # If several flags set a field, the first one is reported.
@@ -119,14 +118,13 @@ def replace_field_with_flag(message: str, *, is_new: bool) -> str:
     }
     flags["task.run.container.network_mode"] = flags["task.networks"]
     flags |= {"autoscale": "--autoscale-*", "autoscale.queue": "--autoscale-queue-*"}
-    matches = [field for field in flags if f"{path}.".startswith(f"{field}.")]
-    if not problem or not matches:
+    matches = [prefix for prefix in flags if f"{path}.".startswith(f"{prefix}.")]
+    if not matches:
         return message
-    field = max(matches, key=len)
-    rest = path[len(field) + 1 :]
-    return (
-        f"{flags[field]}{f' {rest}' if rest and rest not in _IMPLIED_SUBFIELDS else ''}: {problem}"
-    )
+    prefix = max(matches, key=len)
+    rest = path[len(prefix) + 1 :]
+    subfield = f" {rest}" if rest and rest not in _IMPLIED_SUBFIELDS else ""
+    return relabel_field(message, field, flags[prefix] + subfield)
 
 
 def is_empty(options: ServiceUpdateOptions) -> bool:

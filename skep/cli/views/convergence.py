@@ -24,6 +24,7 @@ from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.explain import canary, jobs, remedies, state
 from skep.explain.advice import as_advice
+from skep.explain.conditions import describe_status
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names, printable, short_id
 
@@ -249,7 +250,7 @@ def evidence(
     """
     location = f" on {nodes.get(task.node_id, task.node_id)}" if task.node_id is not None else ""
     result = []
-    error = task.status.error or task.status.message
+    error = task.status.error or describe_status(task.status)
     if error and error not in reported:
         result.append(printable(f"{task.name}{location}: {error}"))
     if lines:

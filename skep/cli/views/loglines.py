@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
-from skep.domain import wire_text
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.logs import LogEvent, LogLine
 from skep.explain.text import ID_SHOWN
@@ -92,7 +91,7 @@ class MissingLogs:
 
 
 def _shared_reason(event: LogEvent) -> str | None:
-    return event.reason or wire_text.legacy_log_problem_reason(event.problem) or None
+    return event.reason or None
 
 
 @dataclass

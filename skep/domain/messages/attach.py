@@ -126,6 +126,8 @@ class SetRouterPortsResponse(Struct, frozen=True, kw_only=True):
     """Describes any port conflicts with other processes on the node. Empty if the router may
     start.
     """
+    held_ports: tuple[int, ...] = ()
+    """The ports that `problem` is about."""
 
 
 class GetAttributesRequest(Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ from skep.domain.base import (
 )
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, parse_addresses
 from skep.domain.mesh import MeshLocation
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.preflight import ExchangeResult, ProbeExchange
 from skep.domain.messages.sleep import ActivityReport, SleepSettings
 from skep.domain.rows.datapaths import PathCheck, PathReport, PathSuspects
@@ -329,10 +330,7 @@ class NetproxyApplied(Struct, frozen=True, kw_only=True):
     """Reports that a node has applied everything up to `version`, except for `errors`."""
 
     version: int
-    errors: tuple[str, ...] = ()
-    """Each error starts with a service name or "published ports", followed by a colon. Errors
-    without such a prefix concern the node.
-    """
+    errors: tuple[NetproxyError, ...] = ()
 
 
 class NetproxyMessage(Struct, frozen=True, kw_only=True):

@@ -257,6 +257,8 @@ class ExecOutput(Struct, frozen=True, kw_only=True):
     """In a forwarded connection: the task has closed its sending side."""
     acknowledged: int | None = None
     """In an attachment, the number of inputs that the command has consumed."""
+    is_port_closed: bool = False
+    """With `problem`: nothing listens on the port of a forwarded connection."""
 
 
 class QueueJob(Struct, frozen=True, kw_only=True):

@@ -174,6 +174,8 @@ class Annotation(Struct, frozen=True, kw_only=True):
     """Name of the affected service."""
     node: str = ""
     """Name of the affected node."""
+    revision: int = 0
+    """For a rollout or rollback, the service's new revision."""
 
 
 class GetHistoryResponse(Struct, frozen=True, kw_only=True):

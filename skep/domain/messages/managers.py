@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import ClusterId, NodeId, Struct
+from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.sleep import ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 
@@ -115,7 +116,7 @@ class NetproxyProgress(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     version: int
     is_connected: bool = True
-    errors: tuple[str, ...] = ()
+    errors: tuple[NetproxyError, ...] = ()
     instance_id: str = ""
     is_at_node_address: bool = False
     """Whether the netproxy runs at the node's registered address."""

@@ -6,7 +6,6 @@ import enum
 import re
 from typing import NamedTuple
 
-from skep.domain import wire_text
 from skep.domain.address import VXLAN_PORT, WIREGUARD_PORT, is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup, replace
 from skep.domain.mesh import MeshLocation
@@ -18,7 +17,7 @@ RELEASE_ATTRIBUTE = "skep"
 """The Skep version that the node's agent runs."""
 
 ENCRYPTION_ATTRIBUTE = "network.encryption"
-"""The node's encryption method, or `NO_ENCRYPTION` followed by a colon and the reason."""
+"""The node's encryption method, or `UNAVAILABLE`."""
 
 WIREGUARD_KEY_ATTRIBUTE = "network.wireguard-key"
 """The node's public WireGuard key, in base64. Absent if the node cannot encrypt."""
@@ -33,7 +32,10 @@ SUBNETS_LIMIT = 8
 MTU_ATTRIBUTE = "network.mtu"
 """The MTU of the interface that carries overlay traffic."""
 
-NO_ENCRYPTION = "none"
+UNAVAILABLE = "none"
+"""The value of an attribute for a feature that a node is missing; see `as_unavailable`."""
+
+REASON_SUFFIX = ".reason"
 
 ENGINE_ATTRIBUTE = "docker.id"
 """The ID of the node's Docker engine. Cloned machines may share it."""
@@ -74,8 +76,18 @@ def parse_overlay_ports(attributes: Pairs) -> OverlayPorts:
 
 def can_encrypt(attributes: Pairs) -> bool:
     """Return whether a node's attributes report that it supports encryption."""
-    value = lookup(attributes, ENCRYPTION_ATTRIBUTE)
-    return value is not None and wire_text.split_attribute(value)[0] != NO_ENCRYPTION
+    return lookup(attributes, ENCRYPTION_ATTRIBUTE) not in (None, UNAVAILABLE)
+
+
+def as_unavailable(name: str, reason: str) -> Pairs:
+    """Return the attributes that report why the feature with attribute `name` is unavailable."""
+    return (name, UNAVAILABLE), (name + REASON_SUFFIX, reason)
+
+
+def unavailable_reason(attributes: Pairs, name: str) -> str:
+    """Return why a node reports a feature as unavailable, or "" if it gives no reason."""
+    is_unavailable = lookup(attributes, name) == UNAVAILABLE
+    return (lookup(attributes, name + REASON_SUFFIX) or "") if is_unavailable else ""
 
 
 class NodeRole(enum.Enum):
@@ -140,11 +152,8 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     @property
     def disk_alert(self) -> str:
         """A description of the node's disk problems with advice, or "" if there are none."""
-        if not self.disk_warning:
-            return self.disk_problem
-        if self.disk_problem:
-            return f"{self.disk_warning}, {self.disk_problem}"
-        return f"{self.disk_warning}; free some space"
+        problems = ", ".join(filter(None, (self.disk_warning, self.disk_problem)))
+        return problems and f"{problems}; free some space"
 
     def is_disk_full_for(self, engine: str) -> bool:
         """Return whether a full disk prevents tasks of this engine from starting on the node."""

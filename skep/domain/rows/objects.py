@@ -31,7 +31,7 @@ from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
-from skep.domain.rows.problems import Cause
+from skep.domain.rows.problems import Cause, TaskReason
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
@@ -316,7 +316,7 @@ class Revision(Object, frozen=True, kw_only=True):
     task_revision: int = 0
     """The service's `task_revision` at that time."""
     note: str = ""
-    """The origin of the spec, such as "rollback to 3"."""
+    """The origin of the spec, such as "rollback to 3". Empty for an ordinary update."""
     owner: str = ""
     author: str = ""
     """The user who created the revision, such as "deployer anna"."""
@@ -329,7 +329,9 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
 
     state: TaskState = TaskState.NEW
     since_ns: int = 0
+    reason: TaskReason = TaskReason.NONE
     message: str = ""
+    """The details of `reason`. For display, see `skep.explain.conditions.describe_status`."""
     error: str = ""
     exit_code: int | None = None
     """The exit code, or 128 plus the signal number if a signal terminated the task."""

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Pairs, Struct
-from skep.domain.wire_text import parse_port_error
+from skep.domain.base import NodeId, Pairs, Struct
 
 
 class Phase(enum.Enum):
@@ -38,6 +37,42 @@ class Phase(enum.Enum):
     WAITING = "waiting"
 
 
+class TaskReason(enum.Enum):
+    """Why a task is in its state. `skep.explain.conditions` turns it into text.
+
+    `TaskStatus.message` holds the part that varies, such as the output of a check.
+    """
+
+    NONE = "none"
+    """The state or the error says it all."""
+    IN_PROGRESS = "in_progress"
+    """The task is on its way to the next state. The message, if any, is a progress report."""
+    AWAITING_NODE = "awaiting_node"
+    NEVER_PLACED = "never_placed"
+    RETRYING = "retrying"
+    """An attempt to prepare or start the task failed with the error in the message."""
+    BLOCKED = "blocked"
+    """Another task on the node keeps it from starting, as the message describes."""
+    PREPARED = "prepared"
+    HOOK_RUNNING = "hook_running"
+    """The message is the name of the hook."""
+    CHECK_NOT_STARTED = "check_not_started"
+    HEALTH_CHECK_FAILING = "health_check_failing"
+    STARTED = "started"
+    HEALTHY = "healthy"
+    UNHEALTHY = "unhealthy"
+    READY = "ready"
+    NOT_READY = "not_ready"
+    NEVER_STARTED = "never_started"
+    """The task was shut down before it started."""
+    STOPPED = "stopped"
+    KILLED = "killed"
+    """The task was shut down, and did not exit within its stop grace period."""
+    FINISHED = "finished"
+    ABORTED = "aborted"
+    """The worker stopped the task because of its error, so its exit code is not the cause."""
+
+
 class ProblemCode(enum.Enum):
     """The kinds of problems that a user can act on.
 
@@ -63,6 +98,10 @@ class ProblemCode(enum.Enum):
     OUT_OF_MEMORY = "out_of_memory"
     OUT_OF_PROCESSES = "out_of_processes"
     PROCESSES_KILLED = "processes_killed"
+    INTERRUPTED = "interrupted"
+    """The task was stopped from outside Skep, or by a shutdown of its engine."""
+    HELD = "held"
+    """An operation keeps the service's slots stopped."""
 
 
 class Cause(Struct, frozen=True, kw_only=True):
@@ -70,13 +109,10 @@ class Cause(Struct, frozen=True, kw_only=True):
 
     code: ProblemCode = ProblemCode.OTHER
     details: Pairs = ()
-
-
-def port_cause(error: str) -> Cause:
-    """Return the `Cause` for a netproxy port error."""
-    ports, is_held = parse_port_error(error)
-    code = ProblemCode.PORT_HELD if is_held else ProblemCode.PORT
-    return Cause(code=code, details=(("ports", ",".join(ports)),) if ports else ())
+    data_node_ids: tuple[NodeId, ...] = ()
+    """With NO_NODE, the nodes that have the task's node-local data."""
+    is_data_lost: bool = False
+    """With NO_NODE, whether the task waits for data that no node has."""
 
 
 class Problem(Struct, frozen=True, kw_only=True):

@@ -156,6 +156,8 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """When the revision failed or was rolled back. Only failures are stored; see `outcome`."""
     outcome: RevisionOutcome | None = None
     """Derived by `skep.domain.stackhistory.with_outcomes`, and absent from stored rows."""
+    is_from_docker_api: bool = False
+    """Whether a Docker client deployed it, one service at a time."""
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:

@@ -186,9 +186,9 @@ def _check_kernel(node: NodePlan, findings: Findings) -> None:
 def _check_wireguard(node: NodePlan, findings: Findings) -> None:
     is_mesh, port = bool(node.mesh_mtu), node.ports.wireguard
     effect = "a mesh cannot work" if is_mesh else "this node cannot run tasks on encrypted networks"
-    driver, reason = detect_driver()
+    driver, reason = detect_driver(is_running=False)
     if driver is None:
-        findings.add(f"{effect}: {reason.removesuffix(' and restart')}", is_error=is_mesh)
+        findings.add(f"{effect}: {reason}", is_error=is_mesh)
     elif is_mesh and driver.kind != "wireguard":
         findings.warnings.append(
             "the kernel does not support WireGuard, so all traffic between nodes goes through "

@@ -18,6 +18,7 @@ from skep.domain.rows.states import FAILURES, STARTING, DesiredState
 from skep.domain.spec.service import PortMode
 from skep.explain import datapaths, state
 from skep.explain.changes import AnyRow, Change
+from skep.explain.conditions import describe_status
 from skep.explain.stacks import status_line
 
 
@@ -251,7 +252,7 @@ def build_task(task: Task) -> TaskModel:
         node=task.node_id or "",
         revision=task.revision,
         since=to_seconds(status_ns),
-        error=task.status.message if task.status.is_unready else task.status.error,
+        error=describe_status(task.status) if task.status.is_unready else task.status.error,
         is_at_work=task.is_active_job_task,
     )
 

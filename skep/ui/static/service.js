@@ -48,7 +48,7 @@ export function service(main, live, ref) {
   function show(details) {
     loader.refresh(PERIOD_MS);
     fill(problem);
-    setText(status, details.summary.replace(`${details.name}: `, ""));
+    setText(status, details.summary);
     const doc = live.named("service", ref);
     showActions(actions, doc, details);
     showAutoscaling(autoscaling, details.autoscaling ?? []);

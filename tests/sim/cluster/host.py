@@ -20,6 +20,9 @@ import pytest
 
 from skep.domain.base import NetworkId, NodeId
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+)
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.core.endpoints import LONGEST_RETRY_S
 from skep.netproxy.kernel.adapters.plane import KernelPlane
@@ -124,7 +127,7 @@ class SimHost:
         self.table = FilterTable()
         self.sysctls = dict.fromkeys(SYSCTLS, 1)
         self.locked: set[str] = set()
-        self.problems: tuple[str, ...] = ()
+        self.problems: tuple[NetproxyError, ...] = ()
         self.on_challenge: Callable[[str, bytes], None] = lambda address, token: None
         self.process = world.node("netproxy", self._main)
         self._own = make_node(1)

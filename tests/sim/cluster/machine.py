@@ -9,10 +9,13 @@ from random import Random
 
 from skep.domain.base import ClusterId, NodeId, Pairs, ServiceId
 from skep.domain.mesh import MeshLocation
-from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.attach import AttachRequest, SetRouterPortsResponse
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.messages.livemetrics import (
     RouterCounters,
+)
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
 )
 from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.rows.nodes import (
@@ -74,7 +77,7 @@ class ObservedNetwork:
         self.applying: int | None = None
         self.snapshot = ClusterSnapshot()
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         self.applying, self.snapshot = snapshot.version, snapshot
         try:
             return await self.network.apply(snapshot)
@@ -94,8 +97,8 @@ class ObservedNetwork:
 class _FreePorts(RouterPorts):
     """The router's ports on a simulated machine, where no other process can use them."""
 
-    async def check(self, ports: Iterable[int]) -> str:
-        return ""
+    async def check(self, ports: Iterable[int]) -> SetRouterPortsResponse:
+        return SetRouterPortsResponse()
 
 
 class Worker:

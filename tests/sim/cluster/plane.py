@@ -13,6 +13,10 @@ from random import Random
 
 from skep.domain.base import NetworkId, NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+    node_error,
+)
 from skep.errors import Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
@@ -92,7 +96,7 @@ class FakePlane:
         self._planner = Planner(node_id)
         self._table = ListenerTable(node_id, "node", lambda vip: VIP_HOST)
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         kernel, plan = self._kernel, self._planner.plan(snapshot)
         listeners, _ = self._table.build(snapshot)
         # Until this method returns, connections may still follow the previous plan.
@@ -107,7 +111,7 @@ class FakePlane:
         if fails and self._rng.random() < 0.5:
             raise Retryable("the rules can't be written")
         self.before, kernel.before = listeners, plan
-        return ("a port is taken",) if fails else ()
+        return (node_error("a port is taken"),) if fails else ()
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
         await self._take_time()
@@ -141,7 +145,7 @@ class FakePlane:
     ) -> int:
         return 1
 
-    async def differences(self) -> tuple[str, ...]:
+    async def differences(self) -> tuple[NetproxyError, ...]:
         return ()
 
     def facts(self) -> tuple[str, ...]:

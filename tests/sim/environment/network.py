@@ -15,7 +15,7 @@ from random import Random
 from typing import TypeVar
 
 from skep.domain.identity import current_caller
-from skep.errors import CallError, Code, StreamBroken
+from skep.errors import CallError, Code, StreamBroken, connection_error
 from skep.rpc.errors import as_call_error
 from skep.runtime.env import Channel, Listener, Service, Stream
 from tests.sim.database.repeated_frames import FrameReplayer
@@ -227,7 +227,7 @@ class SimNetwork:
             await asyncio.sleep(CONNECT_RETRY_S)
         binding = self._bindings.get(key)
         if binding is None or binding.owner.is_dead:
-            raise CallError(Code.UNAVAILABLE, f"{address}: failed to connect: refused")
+            raise connection_error(Code.UNAVAILABLE, address, "failed to connect: refused")
         self._serial += 1
         client = End(owner.name, machine, owner, address)
         server = End(binding.owner.name, binding.machine, binding.owner, owner.name)
@@ -394,7 +394,7 @@ class _SimChannel:
             if connection is not None:
                 connection.client.say_goodbye(Goodbye())
         if response is None:
-            raise CallError(Code.UNKNOWN, f"{self._address}: closed without an answer")
+            raise connection_error(Code.UNKNOWN, self._address, "closed without an answer")
         return response
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
@@ -402,7 +402,7 @@ class _SimChannel:
             async with asyncio.timeout(deadline_s):
                 connection = await self._connect(method, is_call=False)
         except TimeoutError:
-            raise CallError(Code.UNAVAILABLE, f"{self._address} does not answer") from None
+            raise connection_error(Code.UNAVAILABLE, self._address, "not responding") from None
         return connection.client
 
     async def close(self) -> None:

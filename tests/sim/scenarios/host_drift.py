@@ -65,7 +65,7 @@ async def _check_response(host: SimHost, rng: Random, target: str) -> None:
 async def _wait_for_audit(host: SimHost, within_s: int, *, is_repairable: bool) -> None:
     for _ in range(within_s):
         await asyncio.sleep(1.0)
-        drift, reported = _find_drift(host), " ".join(host.problems)
+        drift, reported = _find_drift(host), " ".join(map(str, host.problems))
         if not (drift or reported) if is_repairable else drift in reported:
             return
     outcome = "repaired" if is_repairable else "reported"

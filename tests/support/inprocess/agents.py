@@ -286,7 +286,10 @@ class Agent:
                 error = error or (f"task: non-zero exit ({code})" if code else "")
                 state = TaskState.FAILED if error else TaskState.COMPLETE
                 cause = cause_of(error) if error else None
-                advance(state, exit_code=code, error=error, cause=cause, pid=None)
+                is_healthy = not error.startswith("unhealthy: ")
+                advance(
+                    state, exit_code=code, error=error, cause=cause, pid=None, is_healthy=is_healthy
+                )
             case _:
                 advance(TaskState.RUNNING, pid=4000 + task.slot)
 

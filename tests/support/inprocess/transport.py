@@ -18,7 +18,7 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.base import Struct
-from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken
+from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken, connection_error
 from skep.runtime.env import (
     Channel,
     Listener,
@@ -142,7 +142,7 @@ class FaultyTransport:
         """Addresses that never respond."""
         self.losing: set[str] = set()
         """Addresses that handle a call and then lose the response."""
-        self.leaderless: dict[str, str] = {}
+        self.leaderless: dict[str, CallError] = {}
         """Addresses that fail calls that need a leader, with the error message."""
         self.needs_identity: set[str] = set()
         """Addresses that require a client certificate."""
@@ -222,14 +222,14 @@ class FaultyTransport:
         self._check_up(address)
         if address in self.needs_identity:
             details = {NEEDS_IDENTITY: "true"}
-            raise CallError(
-                Code.UNAVAILABLE, f"{address}: the server requires a client certificate", details
+            raise connection_error(
+                Code.UNAVAILABLE, address, "the server requires a client certificate", details
             )
         if address in self.hung:
             self._cluster.advance(deadline_s)
-            raise CallError(Code.DEADLINE_EXCEEDED, f"{address}: deadline exceeded")
+            raise connection_error(Code.DEADLINE_EXCEEDED, address, "deadline exceeded")
         if address in self.leaderless and _needs_leader(method, request):
-            raise CallError(Code.UNAVAILABLE, self.leaderless[address])
+            raise self.leaderless[address]
         hook = self._hooks.get(_short_name(method))
         if hook is not None and (injected := hook(request)) is not None:
             return codec.encode(injected)
@@ -239,7 +239,7 @@ class FaultyTransport:
         if self._cluster.version != version:
             self._cluster.settle()
         if address in self.losing:
-            raise CallError(Code.UNKNOWN, f"{address}: connection lost")
+            raise connection_error(Code.UNKNOWN, address, "connection lost")
         editor = self._editors.get(_short_name(method))
         return response if editor is None else codec.encode(editor(response))
 
@@ -260,7 +260,7 @@ class FaultyTransport:
 
     def _check_up(self, address: str) -> None:
         if address in self.down:
-            raise CallError(Code.UNAVAILABLE, f"{address}: failed to connect")
+            raise connection_error(Code.UNAVAILABLE, address, "failed to connect")
 
 
 @dataclass

@@ -46,6 +46,7 @@ from skep.domain.rows.objects import (
     TaskStatus,
     Volume,
 )
+from skep.domain.rows.problems import Cause
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, Writer, order
 from skep.domain.spec.jobs import JobStatus
@@ -423,7 +424,13 @@ class Stage:
         )
 
     def report(
-        self, task: Task, state: TaskState, error: str = "", *, is_lost: bool = False
+        self,
+        task: Task,
+        state: TaskState,
+        error: str = "",
+        *,
+        is_lost: bool = False,
+        cause: Cause | None = None,
     ) -> None:
         """Report a task's state from its worker. With `is_lost`, the report is not delivered
         yet.
@@ -433,6 +440,7 @@ class Stage:
         status = TaskStatus(
             state=state,
             error=error,
+            cause=cause,
             counter=old.counter + 1,
             since_ns=self.clock.wall(),
             exit_code={TaskState.COMPLETE: 0, TaskState.FAILED: 1}.get(state),
@@ -482,8 +490,16 @@ class Stage:
         """Return the latest task of a slot, such as "web.1"."""
         return [task for task in self.tasks(name.rpartition(".")[0]) if task.name == name][-1]
 
-    def fail(self, name: str, state: TaskState = TaskState.FAILED, error: str = "exit 1") -> None:
-        self.report(self.task(name), state, "" if state is TaskState.COMPLETE else error)
+    def fail(
+        self,
+        name: str,
+        state: TaskState = TaskState.FAILED,
+        error: str = "exit 1",
+        cause: Cause | None = None,
+    ) -> None:
+        self.report(
+            self.task(name), state, "" if state is TaskState.COMPLETE else error, cause=cause
+        )
 
     # Events
 

@@ -275,7 +275,7 @@ def test_ps_truncates_long_errors_unless_no_trunc(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("state", "message", "is_shown"),
     [
-        (TaskState.PREPARING, "preparing", False),
+        (TaskState.PREPARING, "", False),
         (TaskState.PREPARING, "networks: no netproxy", True),
         (TaskState.SHUTDOWN, "stopped", False),
         (TaskState.SHUTDOWN, "killed: it had not ended", True),

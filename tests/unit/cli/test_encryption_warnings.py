@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import pairs, replace
-from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, as_unavailable
 from tests.support.inprocess import Exit, Run
 from tests.support.inprocess.shell import Shell
 
@@ -17,12 +17,17 @@ WARNING = f"warning: shop_web cannot use its encrypted network on 1 node: on w2,
 def _nodes(shell: Shell) -> None:
     shell.cluster.agents.script(None, Run())
     for name in ("w1", "w2", "w3"):
-        report(shell, name, "wireguard by the kernel")
+        report(shell, name, "")
 
 
-def report(shell: Shell, name: str, encryption: str) -> None:
+def report(shell: Shell, name: str, reason: str) -> None:
     node = shell.cluster.node(name)
-    attributes = pairs({**dict(node.description.attributes), ENCRYPTION_ATTRIBUTE: encryption})
+    support = (
+        as_unavailable(ENCRYPTION_ATTRIBUTE, reason)
+        if reason
+        else ((ENCRYPTION_ATTRIBUTE, "wireguard"),)
+    )
+    attributes = pairs((*node.description.attributes, *support))
     description = replace(node.description, plane="kernel", attributes=attributes)
     shell.cluster.put(node, description=description)
 
@@ -34,7 +39,7 @@ def deploy(shell: Shell, settings: str, network: str = "driver_opts: {encrypted:
 
 
 def test_deploy_update_and_rollback_succeed_with_a_warning(shell: Shell) -> None:
-    report(shell, "w2", f"none: {REASON}")
+    report(shell, "w2", REASON)
     deploy(shell, "mode: global")
     assert WARNING in shell.err
     for line in ("service update shop_web --env-add A=1", "service rollback shop_web"):
@@ -43,7 +48,7 @@ def test_deploy_update_and_rollback_succeed_with_a_warning(shell: Shell) -> None
 
 
 def test_global_job_gets_a_warning(shell: Shell) -> None:
-    report(shell, "w2", f"none: {REASON}")
+    report(shell, "w2", REASON)
     shell.cluster.agents.script("shop_web", Exit(0, after_s=1.0))
     deploy(shell, "mode: global-job")
     assert WARNING in shell.err
@@ -52,7 +57,7 @@ def test_global_job_gets_a_warning(shell: Shell) -> None:
 def test_running_tasks_are_retained(shell: Shell) -> None:
     deploy(shell, "mode: global")
     before = {task.id for task in shell.cluster.tasks("shop_web")}
-    report(shell, "w2", f"none: {REASON}")
+    report(shell, "w2", REASON)
     deploy(shell, "mode: global")
     assert WARNING in shell.err
     assert {task.id for task in shell.cluster.tasks("shop_web") if task.is_wanted} == before
@@ -67,6 +72,6 @@ def test_running_tasks_are_retained(shell: Shell) -> None:
     ],
 )
 def test_unaffected_service_gets_no_warning(shell: Shell, arguments: tuple[str, ...]) -> None:
-    report(shell, "w2", f"none: {REASON}")
+    report(shell, "w2", REASON)
     deploy(shell, *arguments)
     assert REASON not in shell.err

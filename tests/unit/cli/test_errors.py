@@ -14,6 +14,7 @@ from skep.cli.main import main
 from skep.cli.parser import options
 from skep.discovery.local import core, home
 from skep.domain.messages.joining import JoinToken
+from skep.errors import CallError, Code
 from skep.localcluster import cluster as local
 from tests.support.inprocess import ADDRESSES, M3, Reject
 from tests.support.inprocess.shell import STACK, Shell
@@ -131,7 +132,9 @@ def test_unreachable_managers_exit_with_code_4(shell: Shell) -> None:
 
 def test_reachable_managers_without_a_leader_suggest_cluster_status(shell: Shell) -> None:
     reason = "the disk of manager m1 is nearly full"
-    shell.cluster.transport.leaderless = dict.fromkeys(ADDRESSES, reason)
+    shell.cluster.transport.leaderless = dict.fromkeys(
+        ADDRESSES, CallError(Code.UNAVAILABLE, reason)
+    )
     assert shell.skep("service rm web") == 4
     assert f"{reason}; check the managers with 'skep cluster status'" in shell.err
 
@@ -145,7 +148,7 @@ def test_missing_stack_file_is_reported_before_unreachable_managers(shell: Shell
 def test_stale_reads_work_without_a_quorum(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     shell.skep(f"stack deploy -d -c {shell.file(STACK)}")
-    no_leader = "the cluster currently has no leader; try again"
+    no_leader = CallError(Code.UNAVAILABLE, "the cluster currently has no leader")
     shell.cluster.transport.down = set(ADDRESSES[:2])
     shell.cluster.transport.leaderless = {M3: no_leader}
     for line in ("node ls", "service ls", "service ps web", "stack ls"):

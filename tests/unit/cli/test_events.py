@@ -17,6 +17,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
@@ -94,7 +95,9 @@ GOING_BACK = replace(
             "task shop_web.2 (abcdefghijkl) on w1: running -> failed: task: non-zero exit (1)",
         ),
         (
-            status(state=TaskState.FAILED, error="killed", exit_code=137),
+            status(
+                state=TaskState.FAILED, reason=TaskReason.ABORTED, error="killed", exit_code=137
+            ),
             "task shop_web.2 (abcdefghijkl) on w1: running -> failed: killed (exit 137)",
         ),
         (

@@ -228,7 +228,7 @@ def test_unavailable_logs_are_reported_and_other_logs_still_shown(
 def node_down_event(task: Task, node: str = "w2") -> LogEvent:
     title = f"{task.name}.{task.id}"
     problem = f"node {node} is down: the output of {title} can't be had"
-    return event(task.id, name=task.name, node=node, problem=problem)
+    return event(task.id, name=task.name, node=node, problem=problem, reason=f"node {node} is down")
 
 
 def test_down_node_produces_one_warning_for_all_its_tasks(

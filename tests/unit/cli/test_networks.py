@@ -396,13 +396,16 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
 )
 def test_manager_network_errors_get_a_file_location(message: str, expected: str) -> None:
     stack = read([StackText("shop.yml", SHOP)], ReadOptions({}, name="shop"))
-    assert with_file_location(message, stack) == expected
+    assert with_file_location(message, message.partition(": ")[0], stack) == expected
 
 
 def test_default_network_has_no_file_location() -> None:
     text = "services: {a: {command: x}}"
     stack = read([StackText("shop.yml", text)], ReadOptions({}, name="shop"))
-    assert with_file_location("spec.networks[0].name: no", stack) == "network 'shop_default': no"
+    assert (
+        with_file_location("spec.networks[0].name: no", "spec.networks[0].name", stack)
+        == "network 'shop_default': no"
+    )
 
 
 # ------------------------------------------------------------------------------- doctor

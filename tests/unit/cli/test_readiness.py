@@ -7,6 +7,7 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import DisruptionBudget, UpdateOrder
@@ -38,9 +39,15 @@ def deploy(shell: Shell, text: str = DB, options: str = "", **values: object) ->
     return shell.skep(f"stack deploy shop -c {path} {options}")
 
 
-def fail_check(cluster: InProcessCluster, task: Task, message: str = OUTPUT) -> Task:
+def fail_check(cluster: InProcessCluster, task: Task, message: str = "no quorum") -> Task:
     is_starting = task.status.state is TaskState.STARTING
-    return cluster.report(task, is_ready=False, awaits_readiness=is_starting, message=message)
+    return cluster.report(
+        task,
+        is_ready=False,
+        awaits_readiness=is_starting,
+        reason=TaskReason.NOT_READY,
+        message=message,
+    )
 
 
 def desired(cluster: InProcessCluster) -> list[Task]:
@@ -158,7 +165,9 @@ def test_tasks_that_have_never_been_ready_are_killed_in_turn(shell: Shell) -> No
     cluster.agents.script("shop_db", Hold(TaskState.STARTING))
     deploy(shell, options="--detach")
     first, second = (
-        cluster.report(fail_check(cluster, task), is_healthy=False, message="unhealthy: hung")
+        cluster.report(
+            fail_check(cluster, task), is_healthy=False, reason=TaskReason.UNHEALTHY, message="hung"
+        )
         for task in desired(cluster)
     )
     assert first.kill_delay_ns == 0

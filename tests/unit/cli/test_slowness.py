@@ -30,7 +30,9 @@ def history(
 
 def release(step: int, revision: int, what: str = "release") -> Annotation:
     at_s = FIRST_S + step * STEP_S + 3
-    return Annotation(at_s=at_s, kind=what, text=f"revision {revision}", service="web")
+    return Annotation(
+        at_s=at_s, kind=what, text=f"revision {revision}", service="web", revision=revision
+    )
 
 
 def test_latency_regression_names_the_revision() -> None:

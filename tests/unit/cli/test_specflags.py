@@ -675,8 +675,9 @@ def test_container_defaults_to_the_stop_signal_and_health_check_of_its_image() -
     ],
 )
 def test_manager_errors_name_the_flag_instead_of_the_field(message: str, expected: str) -> None:
-    assert service_flags.replace_field_with_flag(message, is_new=False) == expected
-    assert service_flags.replace_field_with_flag(message, is_new=True) == expected.replace(
+    field = message.partition(": ")[0]
+    assert service_flags.replace_field_with_flag(message, field, is_new=False) == expected
+    assert service_flags.replace_field_with_flag(message, field, is_new=True) == expected.replace(
         "t-add", "t"
     ).replace("sysctl-add", "sysctl").replace("publish-add", "publish")
 

@@ -180,7 +180,7 @@ def test_rolled_back_service_is_reported_only_if_it_differs_from_the_stack() -> 
 
 
 def diagnosis(name: str, *, is_healthy: bool = True) -> Diagnosis:
-    return Diagnosis(service=name, is_healthy=is_healthy, summary=f"{name}: its story")
+    return Diagnosis(service=name, is_healthy=is_healthy, summary="its story")
 
 
 def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:

@@ -34,7 +34,7 @@ TASK_PROBLEMS = {
     ProblemCode.NO_NODE: "no suitable node (insufficient resources on 1 node)",
     ProblemCode.NOT_STARTED: "bind source /srv does not exist on this node",
     ProblemCode.NO_IMAGE: 'image "lostpixel": registry docker.io has no such image',
-    ProblemCode.WRONG_PLATFORM: 'image "web" is made for arm64; this node is amd64',
+    ProblemCode.WRONG_PLATFORM: 'image "web" is built for arm64; this node is amd64',
     ProblemCode.NO_PROGRAM: 'executable "nope" not found on this node',
     ProblemCode.NO_IMAGE_PROGRAM: 'executable "nope" not found in the image (exit code 127)',
     ProblemCode.NO_HEALTH_PROGRAM: "unhealthy: sh: curl: not found",
@@ -83,7 +83,9 @@ def common_status(view: ServiceView, *tasks: Task) -> str:
 
 
 def test_every_problem_code_is_covered() -> None:
-    assert TASK_PROBLEMS.keys() | SERVICE_PROBLEMS.keys() == set(ProblemCode)
+    # These codes have no remedy. The traces of holds and of release watches cover them.
+    others = {ProblemCode.HELD, ProblemCode.INTERRUPTED}
+    assert TASK_PROBLEMS.keys() | SERVICE_PROBLEMS.keys() | others == set(ProblemCode)
 
 
 @pytest.mark.parametrize(("code", "text"), TASK_PROBLEMS.items())

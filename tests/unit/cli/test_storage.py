@@ -445,7 +445,7 @@ def test_deploy_creates_configs_and_secrets_before_the_services_that_use_them(
 
 def test_manager_error_about_a_secret_gets_a_file_location() -> None:
     message = "spec.services[0].task.run.secrets[0].name: secret 'x' not found; create it"
-    output = with_file_location(message, parsed_stack(b"1"))
+    output = with_file_location(message, message.partition(": ")[0], parsed_stack(b"1"))
     assert output == "shop.yml:2:3: service 'shop_web': secret 'x' not found; create it"
 
 

@@ -22,7 +22,7 @@ from skep.client import FailedPrecondition
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerMetrics, ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeDescription, NodeRole, NodeState
-from skep.errors import OperationError
+from skep.errors import NODE_NOT_CONNECTED, OperationError
 from skep.machine.packages import PackageFile, read_package
 
 
@@ -158,7 +158,8 @@ def test_an_upgrade_waits_for_a_ready_node_to_reconnect(
     rejection: str, state: NodeState, timeout_s: float, is_upgraded: bool
 ) -> None:
     cluster: Any = RestartedManager("", 0)
-    rejections = [FailedPrecondition(rejection)]
+    details = {NODE_NOT_CONNECTED: "m1"} if "connected" in rejection else {}
+    rejections = [FailedPrecondition(rejection, details)]
 
     async def upgrade(node_id: str, release: str, data: bytes) -> None:
         if rejections:

@@ -11,6 +11,7 @@ from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskStatus
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import (
@@ -30,11 +31,11 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.explain.advice import as_advice
 from skep.explain.services import DiagnosisInput, explain, lines
 from skep.explain.slots import diagnose_slot
 from skep.manager.workloads.resources.core.status import with_phase
+from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from tests.support.inprocess.shell import Shell
 from tests.support.problems import cause_of, problem
 
@@ -129,7 +130,7 @@ def diagnose(
     assert diagnosis.is_healthy == all(
         "% full" in finding.message for finding in diagnosis.findings
     )
-    output = [diagnosis.summary]
+    output = [f"{diagnosis.service}: {diagnosis.summary}"]
     for item in diagnosis.findings:
         output.append(
             f"{item.subject}: {item.message}" + (f" -> {item.advice}" if item.advice else "")
@@ -332,7 +333,7 @@ def test_global_service_without_eligible_nodes() -> None:
     reason = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
     view = ServiceView(service=GLOBAL_WEB, is_converged=True, problems=(problem(reason),))
     diagnosis = explain(DiagnosisInput(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
-    assert diagnosis.summary == "web: no eligible nodes, revision 4; converged, with warnings"
+    assert diagnosis.summary == "no eligible nodes, revision 4; converged, with warnings"
     assert [(finding.subject, finding.message) for finding in diagnosis.findings] == [
         ("service", reason)
     ]
@@ -774,7 +775,7 @@ def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:
         ),
         ('image "x": registry r has no such image', "or use a different image: {} --image IMAGE"),
         (
-            'image "x" is made for arm64; this node is amd64',
+            'image "x" is built for arm64; this node is amd64',
             "for the nodes' platform: {} --image IMAGE",
         ),
         (
@@ -858,7 +859,7 @@ def test_recovered_service_shows_its_last_failure() -> None:
         DiagnosisInput(view=view, tasks=tasks, nodes=(W1,), revisions=(), now_ns=NOW)
     )
     assert diagnosis.summary == (
-        "web: 1 of 1 running, revision 4; converged; web.1 failed 8 s ago: exit code 3"
+        "1 of 1 running, revision 4; converged; web.1 failed 8 s ago: exit code 3"
     )
 
 
@@ -897,7 +898,9 @@ def test_node_with_an_unresponsive_engine() -> None:
     assert diagnose([stopping, new], nodes=nodes)[1] == (
         f"web.1: waiting for task task1-100-xy on w1 to stop; {reason}"
     )
-    preparing = task(age_s=5, status={"state": TaskState.PREPARING, "message": "preparing"})
+    preparing = task(
+        age_s=5, status={"state": TaskState.PREPARING, "reason": TaskReason.IN_PROGRESS}
+    )
     assert diagnose([preparing], nodes=nodes)[1] == (
         f"web.1: task task1-005-xy on w1 has been preparing for 5 s; {reason}"
     )
@@ -912,7 +915,7 @@ def test_a_nearly_full_disk_is_named_only_for_services_on_its_node() -> None:
 
 
 def test_a_node_with_a_full_disk() -> None:
-    full = replace(W1.description, disk_problem="the disk of /var/lib/skep is full; free some")
+    full = replace(W1.description, disk_problem="the disk of /var/lib/skep is full")
     stopping = task(desired_state=DesiredState.SHUTDOWN)
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)

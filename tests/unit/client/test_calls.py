@@ -25,7 +25,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, connection_error
 from tests.support.inprocess import ADDRESSES, M1, M2, M3, Hold, InProcessCluster
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
@@ -110,7 +110,7 @@ def test_missing_client_certificate_fails_immediately(cluster: InProcessCluster)
     assert cluster.now() - started_at == pytest.approx(20, abs=1)
 
 
-NO_LEADER = "the cluster currently has no leader; try again"
+NO_LEADER = CallError(Code.UNAVAILABLE, "the cluster currently has no leader")
 
 
 @pytest.mark.parametrize(
@@ -125,14 +125,14 @@ NO_LEADER = "the cluster currently has no leader; try again"
         (set(), NO_LEADER, f"{M3} is reachable, but the cluster currently has no leader"),
         (
             {M1},
-            f"{M1}: failed to connect",
+            connection_error(Code.UNAVAILABLE, M1, "failed to connect"),
             f"{M3} is reachable, but cannot reach the last known leader {M1}; 1 of 3 managers are "
             f"unreachable ({M1})",
         ),
     ],
 )
 def test_manager_response_takes_precedence_over_connection_error(
-    cluster: InProcessCluster, down: set[str], response: str, expected: str
+    cluster: InProcessCluster, down: set[str], response: CallError, expected: str
 ) -> None:
     cluster.transport.down = down
     cluster.transport.leaderless = dict.fromkeys(ADDRESSES, response)

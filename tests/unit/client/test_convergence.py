@@ -39,7 +39,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.domain.wire_text import PORT_KEPT
+from skep.netproxy.relay.adapters.reserved_ports import PORT_KEPT
 from tests.support.inprocess import ADDRESSES, Exit, Hold, InProcessCluster
 from tests.support.problems import problem
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import ClusterId, NodeId, lookup, replace
+from skep.domain.base import ClusterId, NodeId, replace
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.domain.mesh import MeshLocation, parse_public_address
 from skep.domain.messages.endpoints import project_node
@@ -22,6 +22,7 @@ from skep.domain.rows.nodes import (
     NodeState,
     OverlayPorts,
     parse_overlay_ports,
+    unavailable_reason,
 )
 from skep.domain.rows.objects import Cluster
 from skep.errors import CallError, Rejected
@@ -134,7 +135,9 @@ def test_worker_cannot_take_another_nodes_key(ending: str, mesh_mtu: int) -> Non
     entry = project_node(node)
     assert entry is not None
     assert entry.wireguard_key == ""
-    assert "m1 has the same" in (lookup(node.description.attributes, ENCRYPTION_ATTRIBUTE) or "")
+    assert "m1 has the same" in unavailable_reason(
+        node.description.attributes, ENCRYPTION_ATTRIBUTE
+    )
 
 
 def test_worker_cannot_become_the_relay() -> None:

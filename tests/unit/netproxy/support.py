@@ -32,6 +32,9 @@ from skep.domain.messages.endpoints import (
     RouterFiles,
     ServiceEndpoints,
 )
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+)
 from skep.domain.spec.service import Balance, Port
 from skep.errors import CallError, Code, StreamBroken
 from skep.identity.adapters.credentials import Credentials
@@ -386,7 +389,7 @@ class Netproxy:
             self.escalated.append,
         )
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         return await self.plane.apply(snapshot)
 
     @functools.cached_property

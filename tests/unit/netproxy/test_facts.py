@@ -13,12 +13,13 @@ from skep.netproxy.adapters import workercalls
 def test_planes_report_missing_features(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     attributes = dict(workercalls.relay_notes())
-    assert all("root" in value for value in attributes.values())
+    assert all("root" in value for value in attributes.values() if value != "none")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     attributes = dict(workercalls.relay_notes())
+    assert attributes["network.encryption"] == "none"
     assert (
-        attributes["network.encryption"]
-        == "none: the data plane runs in user space; start with --plane kernel"
+        attributes["network.encryption.reason"]
+        == "the data plane runs in user space; start with --plane kernel"
     )
     assert attributes["network.plane"].endswith("start with --plane kernel")
     assert not can_encrypt(workercalls.relay_notes())

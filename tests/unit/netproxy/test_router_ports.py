@@ -7,10 +7,10 @@ import socket
 
 import pytest
 
-from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.adapters import workercalls
 from skep.netproxy.adapters.workercalls import RouterPorts
 from skep.netproxy.relay.adapters import reserved_ports
+from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from skep.runtime.env import Env
 from tests.unit.netproxy.support import MemoryDisk, MemoryTransport, fresh_host, make_env
 
@@ -42,19 +42,19 @@ def test_ports_are_left_to_host_processes(process_host: str, is_wildcard: bool) 
         host = "" if is_wildcard else node_host
         disk, service_ports = MemoryDisk(), [HTTP]
         ports = RouterPorts(new_env(disk), host, lambda: service_ports[1:])
-        assert await ports.check((HTTP, HTTPS)) == ""
+        assert (await ports.check((HTTP, HTTPS))).problem == ""
         is_dual = process_host == "::"
         family = socket.AF_INET6 if is_dual else socket.AF_INET
         address = (process_host or node_host, HTTP)
         with socket.create_server(address, family=family, dualstack_ipv6=is_dual):
-            assert await ports.check((HTTP, HTTPS)) == f"port {HTTP}: {PORT_IN_USE}"
+            assert (await ports.check((HTTP, HTTPS))).problem == f"port {HTTP}: {PORT_IN_USE}"
         # The host process restarts. After a boot, the router may start first.
         for router_ports in (ports, RouterPorts(new_env(disk), host, lambda: service_ports[1:])):
-            assert await router_ports.check((HTTP, HTTPS)) == f"port {HTTP}: {PORT_KEPT}"
+            assert (await router_ports.check((HTTP, HTTPS))).problem == f"port {HTTP}: {PORT_KEPT}"
         service_ports.append(HTTP)
-        assert await router_ports.check((HTTP, HTTPS)) == ""
+        assert (await router_ports.check((HTTP, HTTPS))).problem == ""
         del service_ports[1:]
-        assert await router_ports.check((HTTP, HTTPS)) == ""
+        assert (await router_ports.check((HTTP, HTTPS))).problem == ""
 
     asyncio.run(scenario())
 
@@ -65,8 +65,8 @@ def test_running_router_does_not_count_as_a_host_process() -> None:
         ports = RouterPorts(new_env(MemoryDisk()), host, tuple)
         with socket.create_server((host, HTTP)):
             with socket.create_server((host, PING_PORT)):
-                assert await ports.check((HTTP,)) == ""
-            assert await ports.check((HTTP,)) == f"port {HTTP}: {PORT_IN_USE}"
+                assert (await ports.check((HTTP,))).problem == ""
+            assert (await ports.check((HTTP,))).problem == f"port {HTTP}: {PORT_IN_USE}"
 
     asyncio.run(scenario())
 

@@ -1,68 +1,64 @@
-"""Derives the cause of a task failure from the engine's error message.
-
-Engines build their messages from the phrases below, so the messages and patterns stay in sync.
-"""
+"""The typed causes that engines attach to their errors and exit statuses."""
 
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from skep.domain.base import pairs
-from skep.domain.rows.problems import Cause, ProblemCode, port_cause
+from skep.domain.rows.problems import Cause, ProblemCode
+from skep.errors import Rejected, Retryable
 
-# Follows 'executable "NAME"'.
-NOT_ON_NODE = "not found on this node"
-IN_IMAGE = "in the image"
-NO_DEFAULT_COMMAND = "has no default command"
-# Follows 'image "NAME": registry HOST'.
-NO_SUCH_IMAGE = "has no such image"
-# Follows 'image "NAME"'.
-BUILT_FOR = "is built for"
-NOT_BUILT_FOR_NODE = "is not built for this node"
-OTHER_ARCHITECTURE = "for another architecture"
-# May be followed by the limit, as "N bytes".
-OUT_OF_MEMORY = "out of memory"
-OVER_MEMORY_LIMIT = "more memory than its limit"
-# Followed by "N processes".
-PROCESS_LIMIT = "its limit is"
-
-# The first match wins. Named groups become the cause's details. "failed to execute" is printed by
-# setpriv. The wording of 0.2.0 is also accepted, because an upgraded agent may have stored it.
-_FAILURES = (
-    (rf'executable "(?P<program>[^"]*)" {NOT_ON_NODE}', ProblemCode.NO_PROGRAM),
-    (r'"(?P<program>[^"]*)" is no program on this node|failed to execute', ProblemCode.NO_PROGRAM),
-    (
-        rf'"(?P<program>[^"]*)" (?:(?:not found )?{IN_IMAGE}|in its image)|{NO_DEFAULT_COMMAND}',
-        ProblemCode.NO_IMAGE_PROGRAM,
-    ),
-    (r'image "(?P<image>[^"]*)" is (?:not )?made for ', ProblemCode.WRONG_PLATFORM),
-    (rf'image "(?P<image>[^"]*)": registry \S+ {NO_SUCH_IMAGE}', ProblemCode.NO_IMAGE),
-    (
-        rf'image "(?P<image>[^"]*)" (?:{BUILT_FOR} |{NOT_BUILT_FOR_NODE})|{OTHER_ARCHITECTURE}',
-        ProblemCode.WRONG_PLATFORM,
-    ),
-    (
-        rf"(?:{OUT_OF_MEMORY}|{OVER_MEMORY_LIMIT})(?:[^;\d]* (?P<limit>\d+) bytes)?",
-        ProblemCode.OUT_OF_MEMORY,
-    ),
-    (rf"{PROCESS_LIMIT} (?P<limit>\d+) processes", ProblemCode.OUT_OF_PROCESSES),
-)
 # Matches the wording of both runtimes and shells. Small images often do not include curl.
 _NO_HEALTH_PROGRAM = re.compile(r"executable file not found|\w: (?:command )?not found")
 
 
-def classify_failure(message: str, *, is_started: bool) -> Cause | None:
-    """Return the cause of a task's exit or failed start, or None if it is not recognized."""
-    if (port_conflict := port_cause(message)).code is ProblemCode.PORT_HELD:
-        return port_conflict
-    for pattern, code in _FAILURES:
-        if match := re.search(pattern, message):
-            facts = {name: value for name, value in match.groupdict().items() if value}
-            return Cause(code=code, details=pairs(facts))
-    return None if is_started else Cause(code=ProblemCode.NOT_STARTED)
+class TaskRejected(Rejected):
+    """A task cannot run, for a reason that has a known remedy."""
+
+    def __init__(self, message: str, cause: Cause, *, field: str = "") -> None:
+        super().__init__(message, field=field)
+        self.cause = cause
+
+
+class TaskBlocked(Retryable):
+    """A task cannot start yet, for a reason that has a known remedy."""
+
+    def __init__(self, message: str, cause: Cause) -> None:
+        super().__init__(message)
+        self.cause = cause
+
+
+class Explanation(NamedTuple):
+    """What is known about a task's exit, besides its exit code."""
+
+    text: str
+    cause: Cause | None = None
+
+
+def build_cause(code: ProblemCode, **details: object) -> Cause:
+    """Return a cause with the details that are not None; see `ProblemCode`."""
+    known = {name: str(value) for name, value in details.items() if value is not None}
+    return Cause(code=code, details=pairs(known))
+
+
+def cause_of(error: BaseException) -> Cause | None:
+    """Return the cause of an engine's error, if it has one."""
+    return error.cause if isinstance(error, TaskRejected | TaskBlocked) else None
 
 
 def classify_health_failure(output: str) -> Cause | None:
-    """Return the cause of a failed health check, or None if it is not recognized."""
+    """Return the cause of a failed health check, or None if its output is not recognized."""
     is_missing = _NO_HEALTH_PROGRAM.search(output) is not None
     return Cause(code=ProblemCode.NO_HEALTH_PROGRAM) if is_missing else None
+
+
+def last_line(output: str) -> str:
+    """Return the last line of a command's output that is not blank, with normalized spacing."""
+    return " ".join(output.rstrip().splitlines()[-1].split()) if output.strip() else ""
+
+
+def describe_timeout(timeout_s: float, output: str = "") -> str:
+    """Return the result of a check that timed out, with the last line of its output."""
+    line = last_line(output)
+    return f"timed out after {timeout_s:g} s" + (f": {line}" if line else "")

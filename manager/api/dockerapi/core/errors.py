@@ -7,7 +7,7 @@ them that a name is in use.
 from __future__ import annotations
 
 from skep.domain.options.service import SERVICE
-from skep.errors import CallError, Code, Rejected, Retryable
+from skep.errors import CallError, Code, Rejected, Retryable, relabel_field
 
 OUT_OF_SEQUENCE = "update out of sequence"
 """The text that clients match to detect that an object changed since they read it."""
@@ -55,11 +55,18 @@ _DOCKER_NAMES = sorted(
 _SPEC = "spec."
 
 
+class OutOfSequence(CallError):
+    """The version in a Docker client's request is not the object's current version."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.ABORTED, OUT_OF_SEQUENCE)
+
+
 def error_status(error: CallError | Rejected | Retryable) -> tuple[int, str]:
     """Return the HTTP status and message for an error, using Docker's field names."""
     if isinstance(error, CallError):
         message = _translate_field(error.message, error.details.get("field", ""))
-        if error.code is Code.ABORTED and OUT_OF_SEQUENCE not in message:
+        if error.code is Code.ABORTED and not isinstance(error, OutOfSequence):
             message = f"{OUT_OF_SEQUENCE}: {message}"
         return _STATUSES[error.code], message
     if isinstance(error, Rejected):
@@ -70,9 +77,9 @@ def error_status(error: CallError | Rejected | Retryable) -> tuple[int, str]:
 def _translate_field(message: str, field: str) -> str:
     """Replace the Skep field name at the start of a message with Docker's name for it."""
     path = field.removeprefix(_SPEC)
-    if path == field or not message.startswith(field):
+    if path == field:
         return message
     for skep_name, docker_name in _DOCKER_NAMES:
         if path.startswith(skep_name):
-            return f"{docker_name}{path[len(skep_name) :]}{message[len(field) :]}"
+            return relabel_field(message, field, docker_name + path[len(skep_name) :])
     return message

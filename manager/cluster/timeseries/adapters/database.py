@@ -63,7 +63,9 @@ CREATE TABLE IF NOT EXISTS minutes (
   series INTEGER, at INTEGER, {_VALUES}, PRIMARY KEY (series, at)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS quarters (
   series INTEGER, at INTEGER, {_VALUES}, PRIMARY KEY (series, at)) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS marks (at INTEGER, what TEXT, text TEXT, service TEXT, node TEXT);
+CREATE TABLE IF NOT EXISTS marks (
+    at INTEGER, what TEXT, text TEXT, service TEXT, node TEXT, revision INTEGER
+);
 CREATE INDEX IF NOT EXISTS marks_at ON marks (at);
 """
 _SERVICE_TOTAL = "service"
@@ -186,8 +188,11 @@ class Database:
                 [(*key, *_padded(added)) for key, added in self._service_deltas(rows).items()],
             )
             self._db.executemany(
-                "INSERT INTO marks VALUES (?, ?, ?, ?, ?)",
-                [(mark.at_s, mark.kind, mark.text, mark.service, mark.node) for mark in marks],
+                "INSERT INTO marks VALUES (?, ?, ?, ?, ?, ?)",
+                [
+                    (mark.at_s, mark.kind, mark.text, mark.service, mark.node, mark.revision)
+                    for mark in marks
+                ],
             )
         self._written_until = max((self._written_until, *(row.key[1] for row in rows)))
 
@@ -338,11 +343,12 @@ class Database:
     def marks(self, since_s: int) -> tuple[Annotation, ...]:
         """Return the annotations since the given time, oldest first."""
         rows = self._db.execute(
-            "SELECT at, what, text, service, node FROM marks WHERE at >= ? ORDER BY at", (since_s,)
+            "SELECT at, what, text, service, node, revision FROM marks WHERE at >= ? ORDER BY at",
+            (since_s,),
         )
         return tuple(
-            Annotation(at_s=at, kind=what, text=text, service=service, node=node)
-            for at, what, text, service, node in rows
+            Annotation(at_s=at, kind=what, text=text, service=service, node=node, revision=revision)
+            for at, what, text, service, node, revision in rows
         )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from skep.domain import wire_text
 from skep.domain.messages.history import Annotation
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
@@ -36,17 +35,17 @@ def annotation_for(
 
 
 def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotation | None:
-    def mark(what: str, text: str) -> Annotation:
-        return Annotation(at_s=at_s, kind=what, text=text[:TEXT_LIMIT], service=new.name)
+    def mark(what: str, text: str, revision: int = 0) -> Annotation:
+        text = text[:TEXT_LIMIT]
+        return Annotation(at_s=at_s, kind=what, text=text, service=new.name, revision=revision)
 
     if old is None:
-        return mark(RELEASE, wire_text.revision_annotation(1))
+        return mark(RELEASE, "revision 1", 1)
     if new.task_revision != old.task_revision:
-        update = new.update
+        update, text = new.update, f"revision {new.revision}"
         if update is not None and update.state.is_rollback:
-            reason = update.reason or update.message
-            return mark(ROLLBACK, wire_text.revision_annotation(new.revision, reason))
-        return mark(RELEASE, wire_text.revision_annotation(new.revision))
+            return mark(ROLLBACK, f"{text}: {update.reason or update.message}", new.revision)
+        return mark(RELEASE, text, new.revision)
     before, after = old.spec.replicas, new.spec.replicas
     return mark(SCALED, f"{before} to {after} replicas") if before != after else None
 

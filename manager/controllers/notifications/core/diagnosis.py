@@ -51,7 +51,7 @@ def describe_service(view: View, service: Service, now_ns: int) -> list[str]:
             now_ns=now_ns,
         )
     )
-    lines = [diagnosis.summary]
+    lines = [f"{diagnosis.service}: {diagnosis.summary}"]
     for finding in diagnosis.findings[:FINDINGS_LIMIT]:
         lines.append(f"  {finding.subject}: {finding.message}")
         if finding.advice:
@@ -87,7 +87,7 @@ def _describe_error(task: Task) -> str:
         return _CAUSES[status.cause.code]
     if status.state is TaskState.ORPHANED:
         return "its node was lost"
-    if status.error.startswith("unhealthy"):
+    if not status.is_healthy:
         return "health check failed"
     return "task failed" if status.exit_code is None else f"exit code {status.exit_code}"
 

@@ -15,6 +15,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import OldCopy, Service, Task, TaskRole
 from skep.domain.rows.operations import OperationClaim, OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.explain.conditions import explain_status
 from skep.explain.operations import describe_wait
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -229,7 +230,7 @@ def _is_unschedulable(step: Step[VolumeMove], task: Task) -> bool:
 
 
 def _describe_failure(view: View, move: VolumeMove, task: Task) -> str:
-    reason = task.status.error or task.status.message or task.status.state.value
+    reason = explain_status(task.status)
     return f"{task.name} failed on node {find(view, Node, move.target_id).name}: {reason}"
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from skep.domain.base import NetworkId, ServiceId, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState, Writer, check_transition
 from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import EndpointMode
@@ -130,7 +131,7 @@ def with_addresses(
     status = replace(
         task.status,
         state=TaskState.PENDING,
-        message="waiting for a node",
+        reason=TaskReason.AWAITING_NODE,
         error="",
         cause=None,
         since_ns=now_ns,

@@ -12,12 +12,12 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId
 from skep.domain.messages.managers import NetproxyProgress
+from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 from skep.domain.rows.objects import Service
-from skep.domain.rows.problems import Problem, port_cause
+from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.spec.service import PortMode
-from skep.domain.wire_text import ALL_PORTS, split_subject
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 
@@ -31,23 +31,21 @@ REPORT_VALID_S = 3.0
 class _Report:
     at: float
     versions: dict[NodeId, int]
-    errors: dict[NodeId, tuple[str, ...]]
-    _by_subject: dict[str, dict[NodeId, list[str]]] | None = None
+    errors: dict[NodeId, tuple[NetproxyError, ...]]
+    _by_subject: dict[str | None, dict[NodeId, list[NetproxyError]]] | None = None
 
-    def errors_about(self, subject: str) -> dict[NodeId, list[str]]:
-        """Return the errors for a subject by node, with the subject prefix removed.
+    def errors_about(self, service_name: str | None) -> dict[NodeId, list[NetproxyError]]:
+        """Return the errors for a service, or for all published ports, by node.
 
         Errors are indexed on first use, because listing services calls this once per service.
         """
         if self._by_subject is None:
             self._by_subject = {}
             for node_id, errors in self.errors.items():
-                for error_subject, text in map(split_subject, errors):
-                    if text:
-                        self._by_subject.setdefault(error_subject, {}).setdefault(
-                            node_id, []
-                        ).append(text)
-        return self._by_subject.get(subject, {})
+                for error in errors:
+                    subject = None if error.affects_all_ports else error.service_name
+                    self._by_subject.setdefault(subject, {}).setdefault(node_id, []).append(error)
+        return self._by_subject.get(service_name, {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,15 +137,17 @@ class DrainTracker:
         """Return the nodes whose netproxy has not been reported within the grace period."""
         return self._applied_by(now, nodes).silent
 
-    def errors_about(self, now: float, subject: str) -> dict[NodeId, tuple[str, ...]]:
+    def errors_about(
+        self, now: float, service_name: str | None
+    ) -> dict[NodeId, tuple[NetproxyError, ...]]:
         """Return the errors that netproxies reported for a service, by node.
 
-        Pass `ALL_PORTS` as the subject for errors that affect every published port.
+        Pass None for errors that affect every published port.
         """
-        errors_by_node: dict[NodeId, tuple[str, ...]] = {}
+        errors_by_node: dict[NodeId, tuple[NetproxyError, ...]] = {}
         for report in self._reports.values():
             if now <= report.at + REPORT_VALID_S:
-                for node_id, errors in report.errors_about(subject).items():
+                for node_id, errors in report.errors_about(service_name).items():
                     errors_by_node[node_id] = tuple(errors)
         return errors_by_node
 
@@ -155,7 +155,7 @@ class DrainTracker:
         return now > self._reported_at.get(node_id, self.started) + SILENT_GRACE_S
 
 
-SILENT = (
+SILENT = all_ports_error(
     "its netproxy is not connected to any manager, so published ports may be unreachable on this "
     "node"
 )
@@ -174,21 +174,23 @@ def port_problems(
         node_errors += [
             (node_id, errors)
             for node_id, errors in (
-                *drain.errors_about(now, ALL_PORTS).items(),
+                *drain.errors_about(now, None).items(),
                 *((node_id, (SILENT,)) for node_id in drain.silent_nodes(now, nodes)),
             )
             if _is_published_on(view, service, node_id)
         ]
-    named_errors = sorted(
+    named_errors = [
         (node_name(view, id_), error) for id_, errors in node_errors for error in errors
-    )
-    return tuple(_problem(node, error) for node, error in named_errors)
+    ]
+    named_errors.sort(key=lambda entry: (entry[0], entry[1].message))
+    return tuple(port_problem(node, error) for node, error in named_errors)
 
 
-def _problem(node: str, error: str) -> Problem:
-    cause = port_cause(error)
-    facts = (("node", node), *cause.details)
-    return Problem(cause=replace(cause, details=facts), text=error)
+def port_problem(node: str, error: NetproxyError) -> Problem:
+    """Return the problem that a service's status shows for an error on the named node."""
+    code = ProblemCode.PORT_HELD if error.is_port_held else ProblemCode.PORT
+    ports = (("ports", str(error.port)),) if error.port in range(1, 65536) else ()
+    return Problem(cause=Cause(code=code, details=(("node", node), *ports)), text=error.message)
 
 
 def _is_published_on(view: View, service: Service, node_id: NodeId) -> bool:

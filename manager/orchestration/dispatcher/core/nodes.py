@@ -21,6 +21,7 @@ from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     MTU_ATTRIBUTE,
     PORTS_ATTRIBUTE,
+    REASON_SUFFIX,
     WIREGUARD_KEY_ATTRIBUTE,
     Node,
     NodeDescription,
@@ -47,6 +48,7 @@ from skep.manager.orchestration.upgrades import shorten_lease
 _NETPROXY_ATTRIBUTES = (
     EGRESS_ATTRIBUTE,
     ENCRYPTION_ATTRIBUTE,
+    ENCRYPTION_ATTRIBUTE + REASON_SUFFIX,
     MTU_ATTRIBUTE,
     PORTS_ATTRIBUTE,
     WIREGUARD_KEY_ATTRIBUTE,

@@ -29,7 +29,12 @@ CONTAINER_ID_BYTES = 32
 # About 36 years. Added to a wall time, it still fits in 64 bits.
 START_BOUND_LIMIT_NS = 1 << 60
 # Only managers may set these codes, because readers rely on the details that come with them.
-_MANAGER_CODES = (ProblemCode.NO_NODE, ProblemCode.NO_ADDRESS, ProblemCode.PROCESSES_KILLED)
+_MANAGER_CODES = (
+    ProblemCode.NO_NODE,
+    ProblemCode.NO_ADDRESS,
+    ProblemCode.PROCESSES_KILLED,
+    ProblemCode.HELD,
+)
 _TEXT = re.compile(f".{{0,{TEXT_LIMIT}}}")
 _FACTS = {
     "image": _TEXT,
@@ -96,7 +101,7 @@ def _valid_cause(cause: Cause | None) -> Cause | None:
         for name, value in cause.details
         if name in _FACTS and _FACTS[name].fullmatch(value)
     )
-    return replace(cause, details=tuple(facts))
+    return Cause(code=cause.code, details=tuple(facts))
 
 
 def _valid_volumes(volumes: Pairs) -> Pairs:

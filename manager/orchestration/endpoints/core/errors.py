@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from skep.domain.wire_text import ALL_PORTS, split_subject
+from skep.domain.base import replace
+from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 
 # In characters.
 LENGTH_LIMIT = 1000
@@ -17,25 +18,25 @@ TOTAL_LENGTH_LIMIT = 64 * 1024
 ERRORS_LIMIT = 1000
 SERVICE_ERRORS_LIMIT = 10
 ALL_PORTS_ERRORS_LIMIT = 3
-OVERFLOW = f"{ALL_PORTS}: too many errors to report; see this node's netproxy log"
+OVERFLOW = all_ports_error("too many errors to report; see this node's netproxy log")
 
 
-def limit_errors(errors: Iterable[str]) -> tuple[str, ...]:
+def limit_errors(errors: Iterable[NetproxyError]) -> tuple[NetproxyError, ...]:
     """Return the first few errors for each subject.
 
     If the result would still be too large, it is truncated and ends with `OVERFLOW`, so that no
     service appears healthy only because its error was dropped.
     """
-    retained: list[str] = []
-    counts, total_length = Counter[str](), 0
+    retained: list[NetproxyError] = []
+    counts, total_length = Counter[tuple[bool, str]](), 0
     for error in errors:
-        subject, _ = split_subject(error)
-        limit = ALL_PORTS_ERRORS_LIMIT if subject == ALL_PORTS else SERVICE_ERRORS_LIMIT
+        subject = error.affects_all_ports, error.service_name
+        limit = ALL_PORTS_ERRORS_LIMIT if error.affects_all_ports else SERVICE_ERRORS_LIMIT
         if counts[subject] >= limit:
             continue
         counts[subject] += 1
-        total_length += min(len(error), LENGTH_LIMIT)
+        total_length += len(error.service_name) + min(len(error.message), LENGTH_LIMIT)
         if len(retained) >= ERRORS_LIMIT or total_length > TOTAL_LENGTH_LIMIT:
             return (*retained, OVERFLOW)
-        retained.append(error[:LENGTH_LIMIT])
+        retained.append(replace(error, message=error.message[:LENGTH_LIMIT]))
     return tuple(retained)

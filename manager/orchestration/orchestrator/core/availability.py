@@ -7,8 +7,10 @@ result to decide which tasks may stop.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import Availability, NodeState
@@ -22,9 +24,28 @@ from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 # Workers send a heartbeat every 2 s, so a node that is silent for longer than this may be lost.
 MISSED_HEARTBEAT_NS = 3 * SECOND_NS
 
-STARTING = "starting"
-STOPPING = "stopping"
-AWAITING_HEARTBEAT = "waiting for its node's next heartbeat"
+
+class OutageKind(enum.Enum):
+    """How the unavailability of a slot is expected to end."""
+
+    UNCONFIRMED = enum.auto()
+    """The slot is probably available, which its node's next heartbeat will confirm."""
+    TRANSIENT = enum.auto()
+    """A task is starting or stopping."""
+    LASTING = enum.auto()
+    """An operator may have to intervene."""
+
+
+class Outage(NamedTuple):
+    """Why a slot is unavailable."""
+
+    text: str
+    kind: OutageKind = OutageKind.LASTING
+
+
+STARTING = Outage("starting", OutageKind.TRANSIENT)
+STOPPING = Outage("stopping", OutageKind.TRANSIENT)
+AWAITING_HEARTBEAT = Outage("waiting for its node's next heartbeat", OutageKind.UNCONFIRMED)
 
 
 @dataclass(frozen=True)
@@ -35,8 +56,8 @@ class Member:
     """The slot's user-facing name, such as "db.1"."""
     slot: int | None
     """The slot's number, or None if the slot has no tasks."""
-    problem: str = ""
-    """Why the slot is unavailable, or "" if it is available."""
+    outage: Outage | None = None
+    """Why the slot is unavailable, or None if it is available."""
     confirmed: frozenset[str] = frozenset()
     """The IDs of the tasks that make the slot available."""
 
@@ -70,7 +91,7 @@ def list_members(snapshot: Snapshot, since_ns: int) -> Iterator[Member]:
             if node_id is not None and drained.pop(node_id, None) is not None:
                 members[number] = slot
         for node in drained.values():
-            yield Member(f"{name}.{node.id}", None, f"node {node.name} is drained")
+            yield Member(f"{name}.{node.id}", None, Outage(f"node {node.name} is drained"))
     leaving = (t for t in snapshot.tasks if t.slot not in members and t.slot not in desired.missing)
     for task in leaving:
         # The cluster may count the member toward its quorum until it has finished leaving.
@@ -81,7 +102,7 @@ def list_members(snapshot: Snapshot, since_ns: int) -> Iterator[Member]:
         yield _member(snapshot, slot, since_ns)
     problem = "its service is stopped" if snapshot.service.is_stopped else "not created yet"
     for number, node_id in desired.missing.items():
-        yield Member(f"{name}.{node_id or number}", None, problem)
+        yield Member(f"{name}.{node_id or number}", None, Outage(problem))
 
 
 def _is_drained_slot(snapshot: Snapshot, task: Task) -> bool:
@@ -91,7 +112,7 @@ def _is_drained_slot(snapshot: Snapshot, task: Task) -> bool:
 def _member(snapshot: Snapshot, slot: Slot, since_ns: int) -> Member:
     name = slot.current.name
     if snapshot.service.is_stopped:
-        return Member(name, slot.number, "its service is stopped")
+        return Member(name, slot.number, Outage("its service is stopped"))
     doubts = {
         task.id: _doubt(snapshot, task, since_ns)
         for task in slot.tasks
@@ -100,20 +121,22 @@ def _member(snapshot: Snapshot, slot: Slot, since_ns: int) -> Member:
     confirmed = frozenset(task_id for task_id, doubt in doubts.items() if not doubt)
     if confirmed:
         return Member(name, slot.number, confirmed=confirmed)
-    return Member(name, slot.number, next(iter(doubts.values()), "") or _problem(snapshot, slot))
+    return Member(
+        name, slot.number, next(iter(doubts.values()), None) or _find_outage(snapshot, slot)
+    )
 
 
-def _doubt(snapshot: Snapshot, task: Task, since_ns: int) -> str:
-    """Return why a task that is stored as available cannot be relied on, or "" if it can."""
+def _doubt(snapshot: Snapshot, task: Task, since_ns: int) -> Outage | None:
+    """Return why a task that is stored as available cannot be relied on, or None if it can."""
     silent_ns, node = snapshot.silent_ns(task), snapshot.nodes[task.node_id or NodeId("")].name
     if is_unconfirmed(silent_ns):
-        return f"node {node} has not reported to the leader"
+        return Outage(f"node {node} has not reported to the leader")
     if has_missed_heartbeat(silent_ns or 0) or snapshot.is_on_unresponsive_node(task):
-        return f"node {node} has missed a heartbeat"
+        return Outage(f"node {node} has missed a heartbeat")
     # Don't wait for the task to be marked as steady, which does not happen if it has a successor.
     if task.steady_after_ns and snapshot.now_ns < (task.healthy_at_ns or 0) + task.steady_after_ns:
-        return "it keeps restarting"
-    return AWAITING_HEARTBEAT if predates(snapshot.now_ns - (silent_ns or 0), since_ns) else ""
+        return Outage("it keeps restarting")
+    return AWAITING_HEARTBEAT if predates(snapshot.now_ns - (silent_ns or 0), since_ns) else None
 
 
 def is_unconfirmed(silent_ns: int | None) -> bool:
@@ -131,24 +154,24 @@ def predates(contact_at_ns: int, requested_at_ns: int) -> bool:
     return contact_at_ns < requested_at_ns
 
 
-def _problem(snapshot: Snapshot, slot: Slot) -> str:
+def _find_outage(snapshot: Snapshot, slot: Slot) -> Outage:
     """Return why a slot has no available task."""
     current = slot.current
     last = current if current.node_id else next((t for t in slot.tasks[::-1] if t.node_id), current)
     node = snapshot.nodes.get(last.node_id) if last.node_id else None
     if node is not None and node.state is NodeState.DOWN:
-        return f"node {node.name} is down"
+        return Outage(f"node {node.name} is down")
     if node is not None and snapshot.is_held_on_drained_node(last):
-        return (
+        return Outage(
             f"its volume is on drained node {node.name}, so it stays down until that node is "
             "active again"
         )
     if any(map(snapshot.is_stopping, slot.tasks)):
         return STOPPING
     if current.is_terminal:
-        return "it has exited"
+        return Outage("it has exited")
     if current.node_id is None and current.status.error:
-        return f"it cannot be scheduled: {current.status.error}"
+        return Outage(f"it cannot be scheduled: {current.status.error}")
     if current.status.state is not TaskState.RUNNING or current.lost_at_ns is not None:
-        return "it keeps restarting" if current.steady_after_ns else STARTING
-    return "not ready" if current.status.is_healthy else "unhealthy"
+        return Outage("it keeps restarting") if current.steady_after_ns else STARTING
+    return Outage("not ready" if current.status.is_healthy else "unhealthy")

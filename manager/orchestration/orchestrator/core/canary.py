@@ -20,6 +20,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
+from skep.explain.conditions import explain_status
 from skep.manager.orchestration.orchestrator.core.desired_slots import DesiredSlots, desired_slots
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.slots import (
@@ -208,7 +209,7 @@ def _find_crash(track: Track) -> tuple[Task, str] | None:
         status = task.status
         if not task.is_wanted or status.is_exit_unobserved or track.snapshot.loss_reason(task):
             continue
-        detail = status.error or status.message or status.state.value
+        detail = explain_status(status)
         if status.state in _EXITED and not is_done(track.snapshot, task):
             return task, f"failed: {detail}"
         if status.state is TaskState.RUNNING and not status.is_healthy:
@@ -234,6 +235,6 @@ def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task,
             snapshot.service.hold_ended_at_ns,
         )
         if _is_due(snapshot.now_ns, since_ns + snapshot.start_bound_ns(task) + limit_ns, plan):
-            detail = task.status.error or task.status.message or task.status.state.value
+            detail = explain_status(task.status)
             return task, f"did not become healthy within {limit_ns / SECOND_NS:g} s ({detail})"
     return None

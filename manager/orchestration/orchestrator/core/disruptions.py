@@ -23,6 +23,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core import availability
 from skep.manager.orchestration.orchestrator.core.availability import (
     Member,
+    OutageKind,
     is_available,
     list_members,
 )
@@ -33,8 +34,6 @@ from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, read
 RECHECK_NS = SECOND_NS // 2
 # Maximum number of unavailable slots that a message names.
 NAMED_LIMIT = 3
-# These problems normally resolve without an operator.
-_TRANSIENT = (availability.STARTING, availability.STOPPING, availability.AWAITING_HEARTBEAT)
 
 
 class Ledger:
@@ -50,7 +49,7 @@ class Ledger:
         members = list(list_members(snapshot, since_ns))
         self._members = {member.slot: member for member in members}
         members += (member for peer in peers for member in list_members(peer, since_ns))
-        self._unavailable = {member.name: member.problem for member in members if member.problem}
+        self._unavailable = {member.name: member.outage for member in members if member.outage}
         self._stopped: set[str] = set()
         self._forced_slots = {
             task.slot
@@ -94,9 +93,9 @@ class Ledger:
     def describe(self, task: Task) -> str:
         """Explain why a task may not be stopped, or return "" if only a heartbeat is pending."""
         missing = [
-            f"{name} is unavailable ({problem})"
-            for name, problem in self._unavailable.items()
-            if name != task.name and problem != availability.AWAITING_HEARTBEAT
+            f"{name} is unavailable ({outage.text})"
+            for name, outage in self._unavailable.items()
+            if name != task.name and outage.kind is not OutageKind.UNCONFIRMED
         ]
         if len(missing) < self._limit:
             return ""
@@ -109,15 +108,14 @@ class Ledger:
     @property
     def is_exceeded(self) -> bool:
         """Whether more slots are unavailable than the budget allows."""
-        problems = self._unavailable.values()
-        return sum(problem != availability.AWAITING_HEARTBEAT for problem in problems) > self._limit
+        outages = self._unavailable.values()
+        return sum(outage.kind is not OutageKind.UNCONFIRMED for outage in outages) > self._limit
 
     @property
     def is_transient(self) -> bool:
         """Whether the budget will normally allow another stop without an operator."""
-        return (
-            sum(problem not in _TRANSIENT for problem in self._unavailable.values()) < self._limit
-        )
+        outages = self._unavailable.values()
+        return sum(outage.kind is OutageKind.LASTING for outage in outages) < self._limit
 
 
 def _requested_at_ns(snapshot: Snapshot) -> int:

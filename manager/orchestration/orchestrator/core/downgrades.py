@@ -16,10 +16,10 @@ from collections.abc import Sequence
 from skep.domain.base import replace
 from skep.domain.releases import release_identity, with_preserved_fields
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
-from skep.domain.wire_text import NEVER_STARTED_MESSAGE
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.plan import Decision
@@ -32,7 +32,7 @@ def may_have_started(task: Task) -> bool:
         return False
     status = task.status
     if status.state is TaskState.SHUTDOWN:
-        return status.message != NEVER_STARTED_MESSAGE
+        return status.reason is not TaskReason.NEVER_STARTED
     return status.state is not TaskState.REJECTED
 
 

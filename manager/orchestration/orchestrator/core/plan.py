@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import replace
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
@@ -41,7 +42,7 @@ class Decision:
             status = replace(
                 task.status,
                 state=TaskState.SHUTDOWN,
-                message="never placed",
+                reason=TaskReason.NEVER_PLACED,
                 error="",
                 cause=None,
             )

@@ -16,6 +16,7 @@ from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
+from skep.explain.conditions import explain_status
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_done,
@@ -126,7 +127,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     deadline_ns = _deadline_ns(snapshot, slot, status)
     if snapshot.now_ns >= deadline_ns:
         limit_s = status.policy.healthy_deadline_ns / 1e9
-        detail = current.status.error or current.status.message or current.status.state.value
+        detail = explain_status(current.status)
         is_unready = current.status.is_unready
         failure = "did not become ready within " if is_unready else "did not become healthy within "
         reason = f"{_label(current)} {failure}{limit_s:g} s ({detail})"
@@ -378,7 +379,7 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[str,
             and finished_at_ns >= status.started_at_ns
             and _exited_early(snapshot, task, status)
         ):
-            detail = task.status.error or task.status.message or task.status.state.value
+            detail = explain_status(task.status)
             return f"{_label(task)}: {detail}", task.status.cause
     current = slot.current
     if is_given_up(current) and current.status.state in (TaskState.FAILED, TaskState.REJECTED):

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import Gap, GapReason, JobStatus, Overlap, Run, RunState, Schedule
 from skep.domain.spec.schedules import next_run_ns
+from skep.explain.conditions import explain_status
 from skep.manager.orchestration.services.runs import (
     add_run,
     is_making_progress,
@@ -128,7 +129,7 @@ def _as_failed(run: Run, tasks: Sequence[Task], now_ns: int) -> Run:
         task for task in incomplete if task.status.state in (TaskState.FAILED, TaskState.REJECTED)
     ]
     last = max(failed or incomplete or tasks, key=lambda task: (task.created_at_ns, task.attempt))
-    reason = last.status.error or last.status.message or last.status.state.value
+    reason = explain_status(last.status)
     return replace(
         run,
         state=RunState.FAILED,

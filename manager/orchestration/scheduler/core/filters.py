@@ -78,6 +78,8 @@ class TaskRequirements(Struct, frozen=True):
     """The nodes that the task's volumes allow, or its pinned node. None means any node."""
     pins: tuple[str, ...] = ()
     """An explanation for each volume that restricts the nodes."""
+    data_nodes: tuple[frozenset[NodeId], ...] = ()
+    """For each volume with node-local data, the nodes that have it. Empty for a lost volume."""
     group: StorageGroup | None = None
     inherits_data: bool = False
     """Whether the task may continue with another slot's data. A single replica restarts as slot 1

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, pairs, replace
 from skep.domain.rows.objects import Task, VolumeLocation
-from skep.domain.rows.problems import Cause, Problem, ProblemCode
+from skep.domain.rows.problems import Cause, Problem, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, Writer, check_transition
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
@@ -219,7 +219,12 @@ def unschedulable_problem(
         assert failed is not None, f"task={requirements.task.id} fits on node={load.node.id}"
         rejections[failed.name] = rejections.get(failed.name, 0) + 1
     details = pairs((name, str(count)) for name, count in rejections.items())
-    cause = Cause(code=ProblemCode.NO_NODE, details=details)
+    cause = Cause(
+        code=ProblemCode.NO_NODE,
+        details=details,
+        data_node_ids=tuple(sorted(frozenset[NodeId]().union(*requirements.data_nodes))),
+        is_data_lost=not all(requirements.data_nodes),
+    )
     return Problem(cause=cause, text=explain(rejections, pins))
 
 
@@ -235,7 +240,7 @@ def apply_placement(placement: Placement, now_ns: int) -> Task | None:
     status = replace(
         task.status,
         state=TaskState.ASSIGNED,
-        message="assigned",
+        reason=TaskReason.IN_PROGRESS,
         error="",
         cause=None,
         since_ns=now_ns,

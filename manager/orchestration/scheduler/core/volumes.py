@@ -12,6 +12,7 @@ accepts an empty volume. Otherwise a database could start with an empty volume a
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -47,6 +48,13 @@ TOO_MANY_LOCATIONS = (
 
 Pin = tuple[frozenset[NodeId], str]
 """The nodes that a task is restricted to, and the reason."""
+
+
+class DataPin(NamedTuple):
+    """A `Pin` to the nodes that have a task's node-local data. There are none if it was lost."""
+
+    nodes: frozenset[NodeId]
+    reason: str
 
 
 class VolumeLocations:
@@ -138,7 +146,9 @@ class VolumeLocations:
         if not allowed:
             return requirements
         reasons = tuple(reason for _, reason in pins)
-        return replace(requirements, nodes=frozenset.intersection(*allowed), pins=reasons)
+        data_nodes = tuple(pin.nodes for pin in pins if isinstance(pin, DataPin))
+        nodes = frozenset.intersection(*allowed)
+        return replace(requirements, nodes=nodes, pins=reasons, data_nodes=data_nodes)
 
     def take(
         self, requirements: TaskRequirements, node_id: NodeId
@@ -250,7 +260,7 @@ class VolumeLocations:
         if not is_shared and (use.is_movable or requirements.task.pinned_node_id is not None):
             return None
         if (lost := self._lost_place(use, requirements)) is not None:
-            return frozenset(), describe_loss(use.name, use.kind, lost)
+            return DataPin(frozenset(), describe_loss(use.name, use.kind, lost))
         places = self._own_places(use, requirements)
         users = "this slot"
         if not places:
@@ -267,7 +277,7 @@ class VolumeLocations:
             return nodes, f"{use.name} is a network mount on {self._names_of(nodes)}"
         nodes = frozenset(place.node_id for place in places)
         kind = "bind mount" if use.kind is StorageKind.BIND else "volume"
-        return nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}"
+        return DataPin(nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}")
 
     def _lost_place(self, use: VolumeUse, requirements: TaskRequirements) -> LostVolume | None:
         """Return the lost volume record that blocks a task, if any.

@@ -67,10 +67,11 @@ def _explain_denial(user: User, service: str, denied: list[tuple[int, int, Proto
             f"{user.role.value} {user.id} may publish {allowed}; to allow more, an admin can run: "
             f"skep user limit {user.id} --ports-add {missing}"
         )
+    field = f"spec.ports[{index}].published"
     return CallError(
         Code.PERMISSION_DENIED,
-        f"spec.ports[{index}].published: service {service!r} cannot publish port "
-        f"{number}/{protocol.value}: {reason}",
+        f"{field}: service {service!r} cannot publish port {number}/{protocol.value}: {reason}",
+        {"field": field},
     )
 
 

@@ -194,6 +194,8 @@ def describe_user(user: User) -> str:
     return f"{user.role.value} {user.id}"
 
 
-def denied(message: str) -> CallError:
-    """Return the PERMISSION_DENIED error with this message."""
+def denied(message: str, field: str = "") -> CallError:
+    """Return a PERMISSION_DENIED error. `field` is the path of the offending field, if any."""
+    if field:
+        return CallError(Code.PERMISSION_DENIED, f"{field}: {message}", {"field": field})
     return CallError(Code.PERMISSION_DENIED, message)

@@ -147,9 +147,10 @@ def check_processes(tx: Transaction) -> None:
             continue
         if not isinstance(before, Service) or not same_tasks(before.spec, after.spec):
             raise denied(
-                f"spec.task.engine: service {after.name!r} must run in a container because the "
+                f"service {after.name!r} must run in a container because the "
                 "process engine is disabled in this cluster (see 'skep cluster update "
-                "--processes')"
+                "--processes')",
+                "spec.task.engine",
             )
 
 

@@ -27,11 +27,9 @@ from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import PartialRollback
 from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
-from skep.domain.wire_text import FIXED_TASK_MESSAGES
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.authorization.core.ownership import Owners
 
@@ -41,7 +39,6 @@ R = TypeVar("R", bound=Object)
 HIDDEN = "details are visible only to users of this stack"
 _MAY_HOLD_TEXT = (str, tuple, Struct)
 # Status messages that never include task output.
-_PLAIN_MESSAGES = FIXED_TASK_MESSAGES | {"", *(state.value for state in TaskState)}
 
 
 class Redactor:
@@ -125,7 +122,7 @@ class Redactor:
                 # Problems are grouped by text, so even their number would leak information.
                 message = replace(message, problems=(Problem(text=HIDDEN),))
             case Annotation() if message.service and not self._is_own_mark(message):
-                return replace(message, text=message.kind)
+                return replace(message, text=message.kind, revision=0)
         changes: dict[str, Any] = {}
         for name in message.__struct_fields__:
             value = getattr(message, name)
@@ -200,7 +197,7 @@ def _hide_text(text: str) -> str:
 
 def _hide_task(task: Task) -> Task:
     status = task.status
-    message = status.message if status.message in _PLAIN_MESSAGES else HIDDEN
+    message = _hide_text(status.message)
     status = replace(status, message=message, error=_hide_text(status.error), cause=None)
     return replace(task, status=replace(status, check_error=_hide_text(status.check_error)))
 

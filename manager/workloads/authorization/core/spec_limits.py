@@ -262,8 +262,9 @@ def _list_earlier_specs(
 
 def _explain_size(field: str, subject: str, amount: str, maximum: int) -> CallError:
     return denied(
-        f"spec.{field}: {subject} has {amount}, but the limit for deployers and previews is "
-        f"{maximum}; reduce the number or ask an admin to deploy it"
+        f"{subject} has {amount}, but the limit for deployers and previews is "
+        f"{maximum}; reduce the number or ask an admin to deploy it",
+        f"spec.{field}",
     )
 
 

@@ -58,8 +58,9 @@ def check_spec(
     for field, description in _admin_options(view, after.spec):
         if (field, description) not in allowed:
             raise denied(
-                f"spec.{field}: service {after.name!r} requests {description}, which only admins "
-                f"may use, not {describe_user(user)}"
+                f"service {after.name!r} requests {description}, which only admins "
+                f"may use, not {describe_user(user)}",
+                f"spec.{field}",
             )
     if existing is not None:
         return
@@ -203,9 +204,10 @@ def _check_reused_volumes(
     for name in names:
         if description := former.get(name) or owners.admin_volumes.get(name):
             raise denied(
-                f"spec.task.run.mounts: volume {name!r} of service {after.name!r} was defined "
+                f"volume {name!r} of service {after.name!r} was defined "
                 f"with {description}, which only admins may use, not {describe_user(user)}; use a "
-                "different volume name"
+                "different volume name",
+                "spec.task.run.mounts",
             )
 
 

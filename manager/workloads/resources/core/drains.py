@@ -26,8 +26,7 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
     """
     specs, volumes = [service.spec for service in view.all(Service)], tuple(view.all(Volume))
     fixed = [volume for volume in volumes if volume.name not in moved]
-    notes = (note for node in nodes for note in drain_notes(node, specs, view.all(Task), fixed))
-    warnings = [note.removeprefix("warning: ") for note in notes]
+    warnings = [note for node in nodes for note in drain_notes(node, specs, view.all(Task), fixed)]
     warnings += list_sleeper_warnings(view, nodes, moved)
     reader = RequirementsReader(view)
     evicted = {

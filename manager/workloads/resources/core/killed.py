@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from skep.domain.rows.objects import Revision, revision_id
-from skep.domain.rows.states import TaskState
-from skep.domain.wire_text import STOPPED_MESSAGE
+from skep.domain.rows.problems import TaskReason
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
-_EXIT_KILLED = 137
 _KILL_SIGNALS = ("KILL", "9")
 # A service may have thousands of slots.
 KILLED_LIMIT = 100
@@ -24,11 +22,8 @@ def list_killed(view: View, snapshot: Snapshot) -> tuple[str, ...]:
     since_ns = service.created_at_ns if revision is None else revision.updated_at_ns
     names: dict[str, int] = {}
     for task in snapshot.tasks:
-        status = task.status
-        if status.exit_code != _EXIT_KILLED or status.state is not TaskState.SHUTDOWN:
+        if task.status.reason is not TaskReason.KILLED:
             continue
-        if status.message == STOPPED_MESSAGE:
-            continue  # It died within its grace period, for example because it ran out of memory.
         run = snapshot.spec_for(task).task.run
         is_requested = run.stop_signal.upper().removeprefix("SIG") in _KILL_SIGNALS
         if (task.finished_at_ns or 0) >= since_ns and run.stop_grace_ns and not is_requested:

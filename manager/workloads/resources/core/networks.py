@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Mapping
 
-from skep.domain import wire_text
 from skep.domain.base import NetworkId, Pairs, StackId, lookup, replace
 from skep.domain.checks.service import check_network, check_subnet
 from skep.domain.messages.control import (
@@ -15,7 +14,13 @@ from skep.domain.messages.control import (
     RemoveResponse,
     UpdateNetworkRequest,
 )
-from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, SUBNETS_LIMIT, Node, can_encrypt
+from skep.domain.rows.nodes import (
+    ENCRYPTION_ATTRIBUTE,
+    SUBNETS_LIMIT,
+    Node,
+    can_encrypt,
+    unavailable_reason,
+)
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.routing import is_on_ingress
@@ -256,7 +261,7 @@ def _check_encryption(view: View, field: str) -> None:
             continue
         if can_encrypt(node.description.attributes):
             return
-        _, reason = wire_text.split_attribute(note)
+        reason = unavailable_reason(node.description.attributes, ENCRYPTION_ATTRIBUTE)
         reasons[f"{node.name}: {reason or 'unknown reason'}"] = None
     message = "no node has joined yet"
     if reasons:

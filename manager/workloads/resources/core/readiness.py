@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Problem
+from skep.explain.conditions import describe_status
 
 
 def unready_tasks(tasks: Iterable[Task]) -> list[Task]:
@@ -22,7 +23,7 @@ def readiness_problems(tasks: Iterable[Task], slots_limit: int) -> tuple[Problem
     """Return each distinct output of a failing readiness check, with its first few slots."""
     names: dict[str, list[str]] = {}
     for task in unready_tasks(tasks):
-        names.setdefault(task.status.message, []).append(task.name)
+        names.setdefault(describe_status(task.status), []).append(task.name)
     return tuple(
         Problem(slots=tuple(slots[:slots_limit]), text=text, is_unready=True)
         for text, slots in names.items()

@@ -29,6 +29,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     *,
     is_checked: bool = False,
     is_automatic: bool = False,
+    is_from_docker_api: bool = False,
     restored: StackRevision | None = None,
     request: DeployStackRequest | None = None,
 ) -> None:
@@ -43,6 +44,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         partial: The services that an automatic rollback skipped.
         is_checked: Whether all specs were authorized.
         is_automatic: Whether this is an automatic rollback.
+        is_from_docker_api: Whether a Docker client deployed the spec.
         restored: For a rollback, the revision that it restores.
         request: The deploy, which provides the message and the Git commit.
     """
@@ -57,6 +59,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             partial=partial,
             is_checked=is_checked,
             is_automatic=is_automatic,
+            is_from_docker_api=is_from_docker_api,
             confined_services=_find_confined(tx, stack),
             author=author_of(tx),
             message="" if request is None else _one_line(request.message),

@@ -123,7 +123,11 @@ def service_view(view: View, service: Service) -> ServiceView:
     missing_vips, update = _networks_without_vip(view, service), service.update
     errors = (
         *((Problem(text=service.budget_wait),) if service.budget_wait else ()),
-        *((Problem(text=service.hold_reason()),) if service.holds and count else ()),
+        *(
+            (Problem(cause=Cause(code=ProblemCode.HELD), text=service.hold_reason()),)
+            if service.holds and count
+            else ()
+        ),
         *_problems(service, _without_held(service, tasks)),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,

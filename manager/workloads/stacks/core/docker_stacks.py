@@ -57,7 +57,7 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
         )
         stack = Stack(id=StackId(new_id()), name=name, spec=spec)
         tx.create(stack)
-        add_revision(tx, stack, NOTE)
+        add_revision(tx, stack, NOTE, is_from_docker_api=True)
     for row in (*services, *networks):
         assert stack is not None
         tx.update(replace(row, stack_id=stack.id))
@@ -118,7 +118,7 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
     if stack is None:
         stack = Stack(id=StackId(new_id()), name=name, spec=StackSpec(name=name))
         tx.create(stack)
-        add_revision(tx, stack, NOTE)
+        add_revision(tx, stack, NOTE, is_from_docker_api=True)
     if stack.is_removing:
         raise failed_precondition(f"stack {name!r} is still being removed; try again shortly")
     _change(tx, stack, spec.name, spec)
@@ -181,7 +181,7 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
     stack = with_completion(tx, stack)
     stack = replace(stack, spec=new_spec, update=None, watch=None, revision=stack.revision + 1)
     tx.update(stack)
-    add_revision(tx, stack, NOTE)
+    add_revision(tx, stack, NOTE, is_from_docker_api=True)
 
 
 def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
@@ -190,7 +190,7 @@ def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
     A deploy sends each service only once.
     """
     is_recent = tx.now_ns - (current.updated_at_ns or tx.now_ns) < SAME_DEPLOY_NS
-    if current.note != NOTE or not is_recent:
+    if not (current.is_from_docker_api and is_recent):
         return False
     before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.number - 1))
     return _spec_of(current, name) == (None if before is None else _spec_of(before, name))

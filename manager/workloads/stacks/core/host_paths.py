@@ -80,7 +80,7 @@ class HostPathChecker:
                         may_create=may_create,
                         is_in_place=bool(facts.home),
                     )
-                    notes += [_format_note(spec, decision.note)] if decision.note else []
+                    notes += [_format_note(spec, decision)] if decision.note else []
         host_paths = tuple(rows[key] for key in sorted(rows))
         if host_paths != stack.host_paths:
             stack = replace(stack, host_paths=host_paths)
@@ -130,7 +130,9 @@ class HostPathChecker:
             return PathDecision(is_uncertain=True)
         if decision.nodes and earlier is not None and not facts.home:
             unknown = facts.where(HostPathState.UNKNOWN).intersection(earlier.nodes)
-            return PathDecision(decision.nodes | unknown, note=decision.note)
+            return PathDecision(
+                decision.nodes | unknown, note=decision.note, is_warning=decision.is_warning
+            )
         return decision
 
     def _report(self, spec: ServiceSpec, index: int, problem: str) -> str:
@@ -144,7 +146,7 @@ class HostPathChecker:
         if is_changed and not self._is_rollback:
             field = f"spec.services[{index}]"
             raise failed_precondition(f"{field}: {problem}", field)
-        return _format_note(spec, f"warning: {problem}")
+        return _format_note(spec, PathDecision(note=problem, is_warning=True))
 
     def _read_facts(
         self, stack: Stack, spec: ServiceSpec, uses: Mapping[str, list[PathUse]]
@@ -271,6 +273,5 @@ def _uses_path(spec: ServiceSpec, path: str) -> bool:
     return any(use.path == path for use in find_path_uses(spec))
 
 
-def _format_note(spec: ServiceSpec, note: str) -> str:
-    text = note.removeprefix("warning: ")
-    return f"{'note' if text == note else 'warning'}: {spec.name}: {text}"
+def _format_note(spec: ServiceSpec, decision: PathDecision) -> str:
+    return f"{'warning' if decision.is_warning else 'note'}: {spec.name}: {decision.note}"

@@ -62,10 +62,10 @@ def check_creation(
     if old is None and (used := [node for node in missing if node in former.get(use.path, ())]):
         # The earlier task may never have started, so this cannot be an error.
         note = (
-            f"warning: {use.path} will be created on {facts.names(used)}, where an earlier service "
+            f"{use.path} will be created on {facts.names(used)}, where an earlier service "
             "with this name mounted it; if it held data, check for an unmounted disk"
         )
-        return dataclasses.replace(decision, note=note)
+        return dataclasses.replace(decision, note=note, is_warning=True)
     return decision
 
 

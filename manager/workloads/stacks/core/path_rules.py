@@ -30,6 +30,8 @@ class PathDecision:
     """The nodes that new slots are restricted to. If empty, there is no restriction."""
     may_create: bool = False
     note: str = ""
+    is_warning: bool = False
+    """Whether `note` describes a risk to the service's data."""
     problem: str = ""
     """Why the service cannot run, and the remedy."""
     is_uncertain: bool = False
@@ -169,17 +171,19 @@ def _choose_nodes(facts: PathFacts) -> PathDecision:
         is_restricted |= bool(unknown) and facts.use.is_writable
         note = f"runs on {facts.names(best)}, where {path} exists" if is_restricted else ""
         has_copies = facts.has_copies and len(facts.where(HostPathState.CONTENT)) > 1
+        warning = ""
         if has_copies and facts.use.is_writable and not facts.is_per_node:
-            note = (
-                f"warning: {path} has separate files on {facts.names(best)}, and any of them may "
+            warning = (
+                f"{path} has separate files on {facts.names(best)}, and any of them may "
                 "be used; add a placement constraint to choose"
             )
         elif unknown and facts.use.is_writable and not facts.where(HostPathState.CONTENT):
-            note = (
-                f"warning: runs on {facts.names(best)}, where {path} is empty; it may have files "
+            warning = (
+                f"runs on {facts.names(best)}, where {path} is empty; it may have files "
                 f"on {facts.names(unknown)}, which did not report"
             )
-        return PathDecision(best if is_restricted else frozenset(), note=note)
+        nodes = best if is_restricted else frozenset()
+        return PathDecision(nodes, note=warning or note, is_warning=bool(warning))
     if unknown and (facts.use.is_data or unknown == facts.eligible):
         return _unreachable(facts, unknown)
     if facts.can_create:
@@ -197,14 +201,14 @@ def _create(facts: PathFacts, where: str) -> PathDecision:
     path = facts.use.path
     note = f"{path} will be created on {where}"
     elsewhere = [node for node, state in facts.states.items() if state is HostPathState.CONTENT]
+    warning = ""
     if elsewhere and facts.use.is_data:
-        note = (
-            f"warning: {note}, without the files on {facts.names(elsewhere)}, where the service "
-            "cannot run"
+        warning = (
+            f"{note}, without the files on {facts.names(elsewhere)}, where the service cannot run"
         )
     elif not facts.has_writer:
-        note = f"warning: {note}, so the service will see an empty directory"
-    return PathDecision(may_create=True, note=note)
+        warning = f"{note}, so the service will see an empty directory"
+    return PathDecision(may_create=True, note=warning or note, is_warning=bool(warning))
 
 
 def _missing(facts: PathFacts, where: str) -> PathDecision:

@@ -63,7 +63,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         tx.update(replace(stack, update=update))
         _record_partial(tx, stack, partial)
         return
-    message = f"rolled back to revision {base.number} {cause}"
+    message = _describe_rollback(update)
     counts = _find_counts_to_restore(tx, stack, update)
     # Waiting services may have been changed by an earlier update that this one superseded.
     rolled_back = (
@@ -90,7 +90,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         removed=(),
         started_at_ns=tx.now_ns,
         finished_at_ns=None,
-        message=message if partial is None else f"partially {message}; {partial.message}",
+        message=_describe_rollback(update, partial),
         partial=partial,
         removed_writers=(),
     )
@@ -232,5 +232,10 @@ def _with_retained_failure(
     assert update.partial is not None, update
     partial = partial_rollback.with_failure(tx, update.partial, name, reason)
     _record_partial(tx, stack, partial)
-    message = update.message.removesuffix(update.partial.message) + partial.message
-    return replace(update, partial=partial, message=message)
+    return replace(update, partial=partial, message=_describe_rollback(update, partial))
+
+
+def _describe_rollback(update: StackUpdate, partial: PartialRollback | None = None) -> str:
+    cause = f"because {update.failed} failed: {update.reason}"
+    message = f"rolled back to revision {update.base_revision} {cause}"
+    return message if partial is None else f"partially {message}; {partial.message}"

@@ -16,8 +16,9 @@ from typing import TypeVar
 import msgspec
 
 from skep.domain.address import find_subnet
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.endpoints import NodeEntry
+from skep.domain.messages.netproxy_errors import NetproxyError, node_error
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.host.adapters import settings
 from skep.netproxy.kernel.host.adapters.settings import Drift, HostLink
@@ -99,17 +100,20 @@ class Host:
         """Set the nodes that the managers have lost. The filter follows within a second."""
         self._lost = frozenset(node_ids)
 
-    async def differences(self) -> tuple[str, ...]:
+    async def differences(self) -> tuple[NetproxyError, ...]:
         """Describe what has changed on the host. Raises OSError or NftFailed."""
         return await self._run(
-            lambda: (*self._filter.differences(), *(d.description for d in self._find_drift()))
+            lambda: (
+                *map(node_error, self._filter.differences()),
+                *(d.error for d in self._find_drift()),
+            )
         )
 
     def forget(self) -> None:
         """Make the next `protect` and `repair` check the kernel state, after an external change."""
         self._has_drift, self._protected = True, None
 
-    async def repair(self) -> tuple[str, ...]:
+    async def repair(self) -> tuple[NetproxyError, ...]:
         """Restore the settings, and return any errors. Does nothing until `forget` is called."""
         if not self._has_drift:
             return ()
@@ -162,12 +166,14 @@ class Host:
             and self._filter.exists()
         )
 
-    def _repair(self) -> tuple[str, ...]:
+    def _repair(self) -> tuple[NetproxyError, ...]:
         drifts: list[Drift] = []
-        problems = attempt("host settings", lambda: drifts.extend(self._find_drift()))
+        failures = attempt("host settings", lambda: drifts.extend(self._find_drift()))
+        errors = list(map(node_error, failures))
         for drift in drifts:
-            problems += attempt(drift.description, drift.repair)
-        return problems
+            failures = attempt(drift.error.message, drift.repair)
+            errors += (replace(drift.error, message=failure) for failure in failures)
+        return tuple(errors)
 
     def _find_drift(self) -> Iterator[Drift]:
         plan, gateway = self._plan, gateway_of(self._config.egress_subnet)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep.domain.address import find_subnet
-from skep.domain.wire_text import ALL_PORTS
+from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError, node_error
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, HOST_INGRESS, parse_tag
@@ -28,7 +28,7 @@ LIBERAL = "netfilter/nf_conntrack_tcp_be_liberal"
 class Drift(NamedTuple):
     """A changed setting, and the function that restores it."""
 
-    description: str
+    error: NetproxyError
     repair: Callable[[], None]
 
 
@@ -59,9 +59,9 @@ def find_sysctl_drift(address: str, *, use_fastpath: bool) -> Iterator[Drift]:
     Forwarding is required on the interfaces with the node's address or a default route. On other
     interfaces, the owner may have disabled it on purpose.
     """
-    required = {FORWARDING: f"{ALL_PORTS}: ", "ipv4/tcp_tw_reuse": ""}
+    required = {FORWARDING: ErrorScope.PUBLISHED_PORTS, "ipv4/tcp_tw_reuse": ErrorScope.NODE}
     if use_fastpath:
-        required[LIBERAL] = ""
+        required[LIBERAL] = ErrorScope.NODE
     if read_sysctl(FORWARDING):
         uplinks = {
             route.interface
@@ -69,11 +69,11 @@ def find_sysctl_drift(address: str, *, use_fastpath: bool) -> Iterator[Drift]:
             if route.is_default or str(route.destination) == f"{address}/32"
         }
         for interface in sorted({HOST_INGRESS, HOST_GATEWAY, *uplinks} - {"", "lo"}):
-            required[forwarding_of(interface)] = f"{ALL_PORTS}: "
-    for name, subject in required.items():
+            required[forwarding_of(interface)] = ErrorScope.PUBLISHED_PORTS
+    for name, scope in required.items():
         if (value := read_sysctl(name)) not in (1, None):
-            description = f"{subject}sysctl net.{name.replace('/', '.')} is {value}, but must be 1"
-            yield Drift(description, partial(netns.sysctl, name, 1))
+            message = f"sysctl net.{name.replace('/', '.')} is {value}, but must be 1"
+            yield Drift(NetproxyError(message=message, scope=scope), partial(netns.sysctl, name, 1))
 
 
 def find_link_drift(expected: Mapping[str, HostLink]) -> Iterator[Drift]:
@@ -83,20 +83,23 @@ def find_link_drift(expected: Mapping[str, HostLink]) -> Iterator[Drift]:
         addresses = messages.addresses(netlink)
     for name in sorted(expected.keys() & links.keys()):
         (address, subnets, destinations), index = expected[name], links[name].index
-        subject = f"{ALL_PORTS}: " if name == HOST_INGRESS else ""
+        scope = ErrorScope.PUBLISHED_PORTS if name == HOST_INGRESS else ErrorScope.NODE
         host = str(IPv4Interface(address).ip)
         routes = [messages.subnet_route(index, subnet, host) for subnet in subnets]
         if not links[name].is_up or (index, address) not in addresses:
             state = f"has lost its address {address}" if links[name].is_up else "is down"
             requests = [messages.set_up(index), messages.set_address(index, address), *routes]
-            yield Drift(f"{subject}interface {name} {state}", partial(_execute, None, requests))
+            error = NetproxyError(message=f"interface {name} {state}", scope=scope)
+            yield Drift(error, partial(_execute, None, requests))
             continue
         for destination in destinations:
             if (actual := hostnet.find_interface(destination)) not in (name, "lo"):
                 subnet = find_subnet(destination, subnets)
                 yield Drift(
-                    f"the host routes {destination} to {actual or 'nowhere'} instead of {name}; "
-                    f"check 'ip route' and 'ip rule' for entries that cover {subnet}",
+                    node_error(
+                        f"the host routes {destination} to {actual or 'nowhere'} instead of "
+                        f"{name}; check 'ip route' and 'ip rule' for entries that cover {subnet}"
+                    ),
                     partial(_restore_routes, index, host, subnets),
                 )
                 break
@@ -127,7 +130,9 @@ def find_mtu_drift(config: NodeConfig) -> Iterator[Drift]:
             subject, actual, namespace = f"interface {name}", host_mtus.get(name, mtu), None
         if actual != mtu or port.mtu != mtu:
             repair = partial(_set_mtu, config, port, namespace, mtu)
-            yield Drift(f"{subject} has MTU {actual}, but its network has MTU {mtu}", repair)
+            yield Drift(
+                node_error(f"{subject} has MTU {actual}, but its network has MTU {mtu}"), repair
+            )
 
 
 def _set_mtu(config: NodeConfig, port: LinkRecord, namespace: Path | None, mtu: int) -> None:

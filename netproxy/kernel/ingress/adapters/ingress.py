@@ -9,7 +9,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from skep.domain.wire_text import ALL_PORTS
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+    all_ports_error,
+    node_error,
+    service_error,
+)
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, routes
 from skep.netproxy.kernel.ingress.adapters.return_path import ReturnPathPrograms
@@ -139,12 +144,12 @@ class Ingress:
             udp_targets = table.udp_targets(udp_ports, link.address)
             desired_task = _DesiredTask(link, nodes, udp_targets, desired.mtus)
             jobs[task] = partial(self._apply_task, task, desired_task)
-        problems = attempt(ALL_PORTS, partial(self._open_return_path, desired.tasks))
+        problems = attempt("return path", partial(self._open_return_path, desired.tasks))
         if self._use_fastpath and not desired.tasks.keys() <= set(self._tasks.names()):
-            problems += attempt(ALL_PORTS, self._sync_bridge_redirect)
+            problems += attempt("bridge redirect", self._sync_bridge_redirect)
         problems += self._on_tasks(jobs)
-        problems += attempt(ALL_PORTS, partial(self._return_path.set_nodes, nodes))
-        problems += attempt(ALL_PORTS, partial(self._apply_node, desired, ports))
+        problems += attempt("return path", partial(self._return_path.set_nodes, nodes))
+        problems += attempt("ingress rules", partial(self._apply_node, desired, ports))
         removed = set(self._tasks.names()) - set(desired.tasks)
         problems += self._on_tasks({task: partial(self._drop_task, task) for task in removed})
         self._applied = None if problems else desired
@@ -207,7 +212,7 @@ class Ingress:
 
         Covers the node's namespace, the given tasks, and all tasks that were previously configured.
         """
-        problems = attempt(ALL_PORTS, partial(run_inside, self._namespace, self._clean_node))
+        problems = attempt("ingress rules", partial(run_inside, self._namespace, self._clean_node))
         served = {*tasks, *self._tasks.names()}
         problems += self._on_tasks({task: partial(self._drop_task, task) for task in served})
         self.forget()
@@ -296,8 +301,7 @@ class Ingress:
 
     def _on_tasks(self, jobs: Mapping[str, partial[None]]) -> tuple[str, ...]:
         results = run_each(
-            (task, partial(attempt, f"{ALL_PORTS}: task namespace {task}", job))
-            for task, job in jobs.items()
+            (task, partial(attempt, f"task namespace {task}", job)) for task, job in jobs.items()
         )
         return tuple(problem for _, problems in results for problem in problems)
 
@@ -373,14 +377,11 @@ class Ingress:
         routes.clear_routing()
 
 
-def differences(desired: DesiredIngress, observed: ObservedIngress) -> list[str]:
-    """Describe how the observed ingress state differs from the desired state.
-
-    See `NetproxyApplied` for the meaning of the message prefixes.
-    """
-    problems = list(observed.conflicts)
+def differences(desired: DesiredIngress, observed: ObservedIngress) -> list[NetproxyError]:
+    """Describe how the observed ingress state differs from the desired state."""
+    problems = list(map(all_ports_error, observed.conflicts))
     if observed.ports is None:
-        return [*problems, f"{ALL_PORTS}: the nftables table is missing or has been modified"]
+        return [*problems, all_ports_error("the nftables table is missing or has been modified")]
     actual = {(p.protocol, p.published): set(p.backends) for p in observed.ports}
     for port in desired.ports:
         backends = actual.pop((port.protocol, port.published), None)
@@ -388,17 +389,18 @@ def differences(desired: DesiredIngress, observed: ObservedIngress) -> list[str]
             state = (
                 "is not open" if backends is None else f"forwards to {_format_addresses(backends)}"
             )
-            subject = f"{port.service_name}: port {port.published}/{port.protocol}"
-            problems.append(
-                f"{subject} {state}, but should forward to {_format_addresses(port.backends)}"
+            message = (
+                f"port {port.published}/{port.protocol} {state}, but should forward to "
+                f"{_format_addresses(port.backends)}"
             )
-    problems += [f"published port {n}/{name} should not be open" for name, n in actual]
+            problems.append(service_error(port.service_name, message, port.published))
+    problems += [node_error(f"published port {n}/{name} should not be open") for name, n in actual]
     if set(observed.gateways or ()) != table.merge_subnets(desired.egress.gateways):
-        problems.append("the masquerading rules do not match the tasks' addresses")
+        problems.append(node_error("the masquerading rules do not match the tasks' addresses"))
     for path, nodes in observed.tasks.items():
         if nodes is None or set(nodes) != set(desired.nodes):
             problems.append(
-                f"{ALL_PORTS}: return routes in {path} do not match the cluster's nodes"
+                all_ports_error(f"return routes in {path} do not match the cluster's nodes")
             )
     return problems
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.core.fastpath import Traffic
 from skep.netproxy.kernel.ingress.core.table import (
@@ -117,7 +116,7 @@ def forward_problems(drops: Iterable[DropChain], interface: str) -> tuple[str, .
     Skep cannot override these chains.
     """
     return tuple(
-        f"{ALL_PORTS}: table {drop.family} {drop.table}, chain {drop.chain} drops forwarded "
+        f"table {drop.family} {drop.table}, chain {drop.chain} drops forwarded "
         f"packets; add rules there that accept traffic to and from {interface} and {HOST_GATEWAY}"
         for drop in drops
     )

@@ -24,7 +24,7 @@ from skep.netproxy.kernel.links.core.names import (
     tag,
 )
 from skep.netproxy.kernel.links.core.observed import LinkRecord, ObservedLinks, assemble
-from skep.netproxy.kernel.links.core.overlay_plan import Underlay
+from skep.netproxy.kernel.links.core.overlay_plan import OverlayError, Underlay
 from skep.netproxy.kernel.links.core.overlays import (
     ChangeBridge,
     ChangeVxlan,
@@ -162,13 +162,13 @@ class Sandbox:
 
     # ---------------------------------------------------------------------------- networks
 
-    def execute(self, steps: Sequence[Step]) -> list[str]:
+    def execute(self, steps: Sequence[Step]) -> list[OverlayError]:
         """Execute the steps and return any error messages.
 
         After a failure, the remaining steps for that network are skipped until the next call.
         """
         done: list[Step] = []
-        problems: list[str] = []
+        problems: list[OverlayError] = []
         failed: set[str] = set()
         for (network_id, is_peer), run in itertools.groupby(steps, key=_run_of):
             if network_id in failed:
@@ -176,7 +176,7 @@ class Sandbox:
             execute_run = self._set_peers if is_peer else self._execute_steps
             errors = execute_run(list(run), done)
             if errors:
-                problems.extend(errors)
+                problems.extend(OverlayError(network_id, error) for error in errors)
                 failed.add(network_id)
                 self.invalidate()
         self.overlays = apply_steps(self.overlays, done)

@@ -6,6 +6,7 @@ import ipaddress
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from skep.domain.messages.endpoints import NetworkEntry
 from skep.errors import Rejected
@@ -55,12 +56,19 @@ class Underlay:
         return self.tunnel_mtu - VXLAN_OVERHEAD
 
 
+class OverlayError(NamedTuple):
+    """A problem with one network's overlay. The message names the network."""
+
+    network_id: str
+    message: str
+
+
 def desired_overlays(
     networks: Sequence[NetworkEntry],
     peers: Mapping[str, Sequence[Peer]],
     underlay: Underlay,
     observed: Mapping[str, Overlay],
-) -> tuple[dict[str, Overlay], list[str]]:
+) -> tuple[dict[str, Overlay], list[OverlayError]]:
     """Return the desired overlays of a node, and any error messages.
 
     Invalid peers are skipped. An invalid network is left unchanged, so that a manager bug does not
@@ -68,7 +76,7 @@ def desired_overlays(
     encryption support reports it as unencrypted.
     """
     desired: dict[str, Overlay] = {}
-    problems: list[str] = []
+    problems: list[tuple[str, object]] = []
     vnis = Counter(network.vni for network in networks)
     for network in networks:
         try:
@@ -81,13 +89,13 @@ def desired_overlays(
                 )
             overlay, peer_errors = _overlay(network, peers.get(network.network_id, ()), underlay)
         except Rejected as error:
-            problems.append(f"network {network.network_id}: {error}")
+            problems.append((network.network_id, error))
             if network.network_id in observed:
                 desired[network.network_id] = _preserve(observed[network.network_id], network)
             continue
         desired[network.network_id] = overlay
-        problems.extend(f"network {network.network_id}: {text}" for text in peer_errors)
-    return desired, problems
+        problems.extend((network.network_id, text) for text in peer_errors)
+    return desired, [OverlayError(id_, f"network {id_}: {text}") for id_, text in problems]
 
 
 def _is_encrypted(overlay: Overlay | None) -> bool:

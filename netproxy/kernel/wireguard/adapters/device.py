@@ -25,7 +25,11 @@ from typing import Protocol
 import msgspec
 
 from skep.domain.base import Pairs
-from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, NO_ENCRYPTION, WIREGUARD_KEY_ATTRIBUTE
+from skep.domain.rows.nodes import (
+    ENCRYPTION_ATTRIBUTE,
+    WIREGUARD_KEY_ATTRIBUTE,
+    as_unavailable,
+)
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.links.core.names import WIREGUARD, interface_name, tag
@@ -87,7 +91,7 @@ class Encryption:
     def note(self) -> str:
         """A human-readable description of the node's encryption support."""
         if self.driver is None:
-            return f"{NO_ENCRYPTION}: {self.unavailable_reason}"
+            return f"none: {self.unavailable_reason}"
         return f"wireguard by {self.driver.description}"
 
     def notes(self, port_conflict: str = "") -> Pairs:
@@ -95,10 +99,12 @@ class Encryption:
 
         A node with a `port_conflict` cannot encrypt, but keeps its key.
         """
-        note = f"{NO_ENCRYPTION}: {port_conflict}" if port_conflict else self.note
         key = self.public_key
         keys = () if key is None else ((WIREGUARD_KEY_ATTRIBUTE, core.encode_key(key)),)
-        return ((ENCRYPTION_ATTRIBUTE, note), *keys)
+        if port_conflict or self.driver is None:
+            reason = port_conflict or self.unavailable_reason
+            return (*as_unavailable(ENCRYPTION_ATTRIBUTE, reason), *keys)
+        return ((ENCRYPTION_ATTRIBUTE, self.note), *keys)
 
 
 async def prepare_encryption(env: Env) -> Encryption:
@@ -125,9 +131,10 @@ def _read_key(data: bytes) -> bytes:
     return key
 
 
-def detect_driver() -> tuple[Driver | None, str]:
+def detect_driver(*, is_running: bool = True) -> tuple[Driver | None, str]:
     """Return a supported WireGuard driver, or None and the reason none is available.
 
+    `is_running` is whether netproxy already runs, and must be restarted to use a new driver.
     Blocks for a few milliseconds.
     """
     try:
@@ -138,7 +145,7 @@ def detect_driver() -> tuple[Driver | None, str]:
             return None, "root privileges are required"
     prefix = "the kernel does not support WireGuard, and"
     if shutil.which(PROGRAM) is None:
-        advice = f"run apt-get install {PROGRAM} and restart"
+        advice = f"run apt-get install {PROGRAM}{' and restart' if is_running else ''}"
         return None, f"{prefix} {PROGRAM} is not installed; {advice}"
     try:
         netns.run_in_new(_try_tun)

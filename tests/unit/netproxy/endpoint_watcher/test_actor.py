@@ -7,6 +7,9 @@ import asyncio
 import pytest
 
 from skep.domain.messages.endpoints import EndpointUpdate, NetproxyApplied
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+)
 from skep.netproxy.endpoint_watcher.actor import RootDropped
 from skep.netproxy.endpoint_watcher.core.selector import SILENCE_LIMIT_S
 from tests.unit.netproxy.support import (
@@ -38,7 +41,7 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
             seen: list[tuple[int, int]] = []
             apply = a.plane.apply
 
-            async def slow(snapshot: object) -> tuple[str, ...]:
+            async def slow(snapshot: object) -> tuple[NetproxyError, ...]:
                 # Anything acknowledged during the apply must be an older version.
                 for _ in range(20):
                     await asyncio.sleep(0)
@@ -222,7 +225,7 @@ def test_crashed_actor_restarts_from_disk_without_dropping_connections(loop: str
             await eventually(lambda: a.disk.files)
             apply = a.plane.apply
 
-            async def fail(_: object) -> tuple[str, ...]:
+            async def fail(_: object) -> tuple[NetproxyError, ...]:
                 a.plane.apply = apply  # type: ignore[method-assign]
                 raise RuntimeError("a bug")
 

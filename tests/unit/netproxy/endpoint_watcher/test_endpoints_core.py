@@ -13,6 +13,11 @@ from hypothesis import strategies as st
 
 from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.messages.endpoints import Endpoint, EndpointUpdate, NodeEntry, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import (
+    all_ports_error,
+    node_error,
+    port_error,
+)
 from skep.domain.spec.service import Port
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.core.endpoints import (
@@ -240,7 +245,7 @@ def test_repeated_full_snapshot_is_acknowledged_again() -> None:
 
 def test_failures_are_reported_and_retried_with_backoff() -> None:
     driver = connected_driver()
-    errors = ("port 80 (web): address already in use",)
+    errors = (node_error("port 80 (web): address already in use"),)
     driver(received(full_update(7, web("t1"))))
     waits = []
     assert driver(PlaneApplied(0.0, 7, errors)) == [
@@ -260,8 +265,11 @@ def test_failures_are_reported_and_retried_with_backoff() -> None:
 def test_new_manager_gets_the_current_errors() -> None:
     driver = Driver()
     driver(StateLoaded(7, (web("t1"),), ()))
-    driver(PlaneApplied(0.0, 7, ("port 80 (web): taken",)))
-    assert driver(StreamOpened()) == [SendFollow(7), SendApplied(7, ("port 80 (web): taken",))]
+    driver(PlaneApplied(0.0, 7, (port_error("web", 80, "taken"),)))
+    assert driver(StreamOpened()) == [
+        SendFollow(7),
+        SendApplied(7, (port_error("web", 80, "taken"),)),
+    ]
 
 
 def test_lagging_manager_is_rejected_at_first_and_accepted_later() -> None:
@@ -390,16 +398,16 @@ def test_failure_before_the_first_apply_is_reported() -> None:
     assert driver(StreamOpened()) == [SendFollow(0)]
     snapshot = EndpointUpdate(from_version=0, version=4, is_complete=True)
     assert driver(received(snapshot)) == [apply(4), Save()]
-    failed = PlaneApplied(1.0, 4, ("published ports: no rules",), is_applied=False)
-    assert driver(failed) == [SendApplied(0, ("published ports: no rules",)), SetRetry(1.1)]
+    failed = PlaneApplied(1.0, 4, (all_ports_error("no rules"),), is_applied=False)
+    assert driver(failed) == [SendApplied(0, (all_ports_error("no rules"),)), SetRetry(1.1)]
 
 
 def test_version_that_may_still_route_to_old_tasks_is_not_acknowledged() -> None:
     driver = connected_driver(web("t1"), version=7)
     gone = EndpointUpdate(from_version=7, version=8, services=(web(),))
     assert driver(received(gone)) == [apply(8, web()), Save()]
-    failed = PlaneApplied(1.0, 8, ("rules: no memory",), is_applied=False)
-    assert driver(failed) == [SendApplied(7, ("rules: no memory",)), SetRetry(1.1)]
+    failed = PlaneApplied(1.0, 8, (node_error("rules: no memory"),), is_applied=False)
+    assert driver(failed) == [SendApplied(7, (node_error("rules: no memory"),)), SetRetry(1.1)]
     # A later version with no changes is not acknowledged either.
     assert driver(received(EndpointUpdate(from_version=8, version=9))) == []
     assert driver.table.applied_version == 7

@@ -87,10 +87,10 @@ class Node:
         return KernelPlan(networks=tuple(self.networks), peers=peers, tunnel=self.tunnel)
 
     def apply(self) -> tuple[str, ...]:
-        return run_sync(self.links.apply(self.plan))
+        return tuple(map(str, run_sync(self.links.apply(self.plan))))
 
     def differences(self) -> tuple[str, ...]:
-        return run_sync(self.links.differences(self.plan, self.attached))
+        return tuple(map(str, run_sync(self.links.differences(self.plan, self.attached))))
 
     def attach(self, task_id: str, *links: TaskLink) -> Path:
         network_ids = {link.network_id for link in links}

@@ -12,6 +12,11 @@ import pytest
 
 from skep.domain.base import NetworkId, NodeId
 from skep.domain.messages.endpoints import NetworkEntry
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+    all_ports_error,
+    node_error,
+)
 from skep.errors import Rejected
 from skep.netproxy.kernel.adapters.connectivity import Connectivity
 from skep.netproxy.kernel.adapters.links import Links
@@ -45,10 +50,10 @@ class CallRecorder:
 
     def __init__(self) -> None:
         self.calls: list[str] = []
-        self.problems: tuple[str, ...] = ()
+        self.problems: tuple[NetproxyError, ...] = ()
         self.worker_count, self.worker_pids = 2, [1, 2]
 
-    async def apply(self, *_: object) -> tuple[str, ...]:
+    async def apply(self, *_: object) -> tuple[NetproxyError, ...]:
         self.calls.append("links")
         return self.problems
 
@@ -58,7 +63,7 @@ class CallRecorder:
     async def repair_egress(self) -> None:
         self.calls.append("egress")
 
-    async def serve(self, listeners: tuple[Listener, ...]) -> tuple[str, ...]:
+    async def serve(self, listeners: tuple[Listener, ...]) -> tuple[NetproxyError, ...]:
         self.calls.append("relay")
         return self.problems
 
@@ -102,7 +107,7 @@ def test_changed_parts_are_reapplied(harness: Harness) -> None:
 
 
 def test_failed_parts_are_retried(harness: Harness) -> None:
-    harness.recorder.problems = ("no",)
+    harness.recorder.problems = (node_error("no"),)
     changed_plan = replace(PLAN, networks=(), listeners=(cast("Listener", None),))
     for _ in range(2):
         assert harness.connect(changed_plan) == ["links"]
@@ -135,13 +140,13 @@ def test_missing_node_address_is_reported_as_difference(tmp_path: Path) -> None:
     reason = "no interface has the address 192.0.2.1"
 
     class Refusing:
-        async def differences(self, *_: object) -> tuple[str, ...]:
+        async def differences(self, *_: object) -> tuple[NetproxyError, ...]:
             raise Rejected(reason)
 
         def forget(self) -> None:
             pass
 
-    async def body() -> tuple[str, ...]:
+    async def body() -> tuple[NetproxyError, ...]:
         env = real_env("n1", GrpcTransport(), RealDisk(tmp_path))
         relay = cast("Relay", None)
         plane = KernelPlane(env, NodeConfig("n1", "192.0.2.1"), NodeId("n1"), relay)
@@ -149,4 +154,4 @@ def test_missing_node_address_is_reported_as_difference(tmp_path: Path) -> None:
         plane._opened = cast("Any", SimpleNamespace(**parts))
         return await plane.differences()
 
-    assert asyncio.run(body()) == (f"published ports: failed to read kernel state: {reason}",)
+    assert asyncio.run(body()) == (all_ports_error(f"failed to read kernel state: {reason}"),)

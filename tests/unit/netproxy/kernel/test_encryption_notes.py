@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from skep.domain.rows.nodes import can_encrypt
+from skep.domain.rows.nodes import as_unavailable, can_encrypt
 from skep.netproxy.kernel.wireguard.adapters import device
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption
 from skep.netproxy.kernel.wireguard.core import encode_key, public_key
@@ -72,6 +72,6 @@ def test_node_without_encryption_reports_reason_and_remedy(
     monkeypatch: pytest.MonkeyPatch, kernel: int, tun: int, program: str | None, reason: str
 ) -> None:
     encryption = detect_encryption(monkeypatch, kernel=kernel, tun=tun, program=program)
-    assert encryption.notes() == (("network.encryption", f"none: {reason}"),)
+    assert encryption.notes() == as_unavailable("network.encryption", reason)
     assert encryption.public_key is None
     assert not can_encrypt(encryption.notes())

@@ -27,7 +27,7 @@ from skep.netproxy.kernel.links.core.observed import (
     Records,
     assemble,
 )
-from skep.netproxy.kernel.links.core.overlay_plan import Underlay, desired_overlays
+from skep.netproxy.kernel.links.core.overlay_plan import OverlayError, Underlay, desired_overlays
 from skep.netproxy.kernel.links.core.overlays import (
     Bridge,
     ChangeBridge,
@@ -189,7 +189,8 @@ def test_invalid_network_is_left_unchanged(bad: NetworkEntry) -> None:
     good = network("b", 8)
     desired, problems = desired_overlays([bad, good], {}, UNDERLAY, by_id(A))
     assert desired["a"] == A
-    assert problems[0].startswith("network a: ")
+    assert problems[0].network_id == "a"
+    assert problems[0].message.startswith("network a: ")
     assert ("b" in desired) == (bad.vni != good.vni)
 
 
@@ -218,7 +219,9 @@ def test_encrypted_network_uses_tunnel_addresses() -> None:
 
 def test_encrypted_network_without_tunnel_is_rejected_or_left_unchanged() -> None:
     no_wireguard = replace(UNDERLAY, no_tunnel_reason="no WireGuard")
-    errors = ["network s: encryption is not available on this node: no WireGuard"]
+    errors = [
+        OverlayError("s", "network s: encryption is not available on this node: no WireGuard")
+    ]
     assert desired_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, {}) == ({}, errors)
     result = desired_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, by_id(ENCRYPTED_OVERLAY))
     assert result == (by_id(ENCRYPTED_OVERLAY), errors)
@@ -245,7 +248,9 @@ def test_encrypted_network_stays_encrypted_if_managers_report_otherwise() -> Non
     clear, peers = network("s", 9), {"s": [Peer("10.0.1.9", THERE)]}
     overlays, problems = desired_overlays([clear], peers, TUNNELED, by_id(ENCRYPTED_OVERLAY))
     assert diff(overlays, by_id(ENCRYPTED_OVERLAY)) == []
-    assert ["reports this encrypted network as unencrypted" in text for text in problems] == [True]
+    assert ["reports this encrypted network as unencrypted" in text for _, text in problems] == [
+        True
+    ]
 
 
 def test_ids_that_could_escape_the_directory_or_tag_are_rejected() -> None:

@@ -104,7 +104,7 @@ def test_drift_is_reported_and_repaired(nodes: list[Node], machine: Lab) -> None
     bridge = next(name for name in node1.sandbox() if name.startswith("skb-"))
     machine.command(node1.config.sandbox, "ip", "link", "delete", bridge)
     tasks = {"t1": [link("net-a", "10.0.1.11")], "t9": [link("net-a", "10.0.1.19")]}
-    problems = run_sync(node1.links.differences(node1.plan, tasks))
+    problems = list(map(str, run_sync(node1.links.differences(node1.plan, tasks))))
     assert "network net-a: bridge is missing" in problems
     assert "task t9: network namespace is missing" in problems
     assert node1.apply() == ()
@@ -117,7 +117,9 @@ def test_egress_is_repaired(single_node: Node) -> None:
     host = single_node.config.namespace
     assert host is not None
     single_node.lab.command(host, "ip", "link", "delete", "skep-gw")
-    assert single_node.differences() == ("networks: interface skep-gw is missing on this node",)
+    assert single_node.differences() == (
+        "published ports: networks: interface skep-gw is missing on this node",
+    )
     run_sync(single_node.links.repair_egress())
     assert single_node.differences() == ()
     assert ping(path, single_node.links.gateway.address) is not None

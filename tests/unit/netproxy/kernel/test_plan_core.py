@@ -16,6 +16,10 @@ from skep.domain.messages.endpoints import (
     NodeEntry,
     ServiceEndpoints,
 )
+from skep.domain.messages.netproxy_errors import (
+    port_error,
+    service_error,
+)
 from skep.domain.rows.objects import Attachment, Vip
 from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Retryable
@@ -174,7 +178,7 @@ def test_port_numbers_conflict_only_within_a_protocol() -> None:
     conflicting = replace(WEB, service_id=ServiceId("zeb"), name="zeb", vips=())
     both = plan(WEB, conflicting)
     assert both.ports == plan(WEB).ports
-    assert both.problems == ("zeb: port 8080: already in use by web",)
+    assert both.problems == (port_error("zeb", 8080, "already in use by web"),)
 
 
 def test_missing_node_and_ingress_network_are_reported() -> None:
@@ -182,12 +186,14 @@ def test_missing_node_and_ingress_network_are_reported() -> None:
     result = Planner(HERE).plan(
         ClusterSnapshot(1, {WEB.service_id: WEB}, only_this_node, NETWORKS, frozenset((APP,)))
     )
-    assert result.problems == ("web: task t12 is unreachable: node there has no address",)
+    assert result.problems == (
+        service_error("web", "task t12 is unreachable: node there has no address"),
+    )
     app = {APP: NETWORKS[APP]}
     early = Planner(HERE).plan(
         ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, app, frozenset((APP,)))
     )
-    assert early.problems == ("web: port 8080: no ingress network yet",)
+    assert early.problems == (port_error("web", 8080, "no ingress network yet"),)
     assert early.ports == ()
     unnumbered = replace(WEB, ports=(Port(target=80),))
     assert plan(unnumbered).ports == ()
@@ -278,7 +284,7 @@ def test_node_with_out_of_range_ingress_address_is_omitted() -> None:
     snapshot = ClusterSnapshot(1, {}, {HERE: NODES[HERE], THERE: high}, NETWORKS)
     result = Planner(HERE).plan(snapshot)
     assert result.sources == (SourceRoute(2, "10.255.0.2"),)
-    assert result.problems == (
+    assert tuple(map(str, result.problems)) == (
         "cannot route replies through some nodes: their ingress addresses are out of range",
     )
 
@@ -343,7 +349,7 @@ def test_node_without_key_is_never_reached_in_plaintext(missing_field: str) -> N
     assert result.peers["secret"] == ()
     assert result.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
     assert result.tunnel == Tunnel("10.255.0.2", 16, {})
-    assert result.problems == (
+    assert tuple(map(str, result.problems)) == (
         "vault: tasks on node n3 are unreachable: network secret is encrypted, but that node has "
         "no WireGuard key",
     )
@@ -360,7 +366,7 @@ def test_node_without_key_is_never_reached_in_plaintext(missing_field: str) -> N
 def test_node_with_invalid_address_is_omitted_and_reported(changes: dict[str, str]) -> None:
     result = encrypted_plan({**KEYED, THERE: replace(KEYED[THERE], **changes)})
     assert result.tunnel == Tunnel("10.255.0.2", 16, {})
-    (problem,) = (text for text in result.problems if "not an IPv4 address" in text)
+    (problem,) = (text for text in map(str, result.problems) if "not an IPv4 address" in text)
     assert problem.startswith("encrypted networks: node n3 is unreachable: ")
     assert "\n" not in problem
 
@@ -386,7 +392,7 @@ def test_invalid_keys_are_reported(
         node_id: replace(KEYED[node_id], wireguard_key="" if key is None else encode_key(key))
         for node_id, key in keys.items()
     }
-    assert any(problem in text for text in encrypted_plan(nodes).problems)
+    assert any(problem in text for text in map(str, encrypted_plan(nodes).problems))
 
 
 def test_two_nodes_with_the_same_key_are_reported() -> None:
@@ -394,7 +400,7 @@ def test_two_nodes_with_the_same_key_are_reported() -> None:
     result = encrypted_plan({**KEYED, twin.node_id: twin})
     assert any(
         "node n4 is unreachable because it has the same WireGuard key as n3" in text
-        for text in result.problems
+        for text in map(str, result.problems)
     )
     assert result.tunnel is not None
     assert set(result.tunnel.peers) == {THEIR_KEY}

@@ -21,6 +21,12 @@ from skep.domain.messages.endpoints import (
     NodeEntry,
     ServiceEndpoints,
 )
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+    all_ports_error,
+    node_error,
+    service_error,
+)
 from skep.domain.rows.objects import Attachment, Vip
 from skep.domain.spec.service import ExposedPort, Port
 from skep.errors import CallError, Code, Retryable
@@ -80,10 +86,10 @@ class FakeDataplane:
         self.attached_ids: set[TaskId] = set()
         self.applied: list[ClusterSnapshot] = []
         self.error: str | None = None
-        self.drift: tuple[str, ...] = ()
+        self.drift: tuple[NetproxyError, ...] = ()
         self.blocked: set[str] = set()
 
-    async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         self.applied.append(snapshot)
         return ()
 
@@ -117,7 +123,7 @@ class FakeDataplane:
             raise ConnectionRefusedError(111, "Connection refused")
         return 1000
 
-    async def differences(self) -> tuple[str, ...]:
+    async def differences(self) -> tuple[NetproxyError, ...]:
         return self.drift
 
     def facts(self) -> tuple[str, ...]:
@@ -172,7 +178,7 @@ class Process:
 
     async def apply_services(
         self, *services: ServiceEndpoints, version: int = 1
-    ) -> tuple[str, ...]:
+    ) -> tuple[NetproxyError, ...]:
         by_id = {service.service_id: service for service in services}
         snapshot = ClusterSnapshot(version, by_id, {}, NETWORKS)
         return await self.network.apply(snapshot)
@@ -368,7 +374,7 @@ def test_attachments_survive_a_restart(tmp_path: Path) -> None:
     async def third(process: Process) -> None:
         process.plane.error = "no memory"
         problems = await process.apply_services(DB)
-        assert problems == ("web: failed to attach task t2: no memory",)
+        assert problems == (service_error("web", "failed to attach task t2: no memory"),)
         process.plane.error = None
         assert await process.apply_services(DB, version=2) == ()
         assert set(process.server.listens) == {"t2"}
@@ -535,7 +541,7 @@ def test_diagnosis_explains_a_name(tmp_path: Path) -> None:
         assert unknown.kind == "unknown"
         assert unknown.reason == "no service with this name exists on the task's networks"
         assert "has no networks" in (await ask("db", "t9")).reason
-        process.plane.drift = ("a bridge is missing",)
+        process.plane.drift = (node_error("a bridge is missing"),)
         report = await process.network.diagnose(NetworkQuery(id="q"))
         assert report.differences == ("a bridge is missing",)
         assert report.details == ("2 attached tasks", "a fact")
@@ -612,7 +618,7 @@ def test_dns_problem_of_another_task_does_not_fail_an_attach(tmp_path: Path) -> 
         with pytest.raises(Retryable, match="no such namespace"):
             await process.network.attach(request("t1", APP))
         await process.network.attach(request("t2", APP))
-        assert await process.apply_services(DB) == ("names: t1: no such namespace",)
+        assert await process.apply_services(DB) == (node_error("names: t1: no such namespace"),)
 
     run(tmp_path, steps)
 
@@ -733,7 +739,7 @@ def test_network_is_removed_with_its_last_task_without_a_manager_update() -> Non
 
 
 def test_unrepairable_drift_is_reported_until_it_is_gone() -> None:
-    missing = "published ports: their table is missing"
+    missing = all_ports_error("their table is missing")
     reports: list[None] = []
 
     async def body(env: Env) -> None:

@@ -10,6 +10,9 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.endpoints import EndpointUpdate, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import (
+    port_error,
+)
 from skep.domain.spec.service import Port, PortMode
 from tests.unit.netproxy.support import (
     LOOPS,
@@ -173,7 +176,9 @@ def test_port_in_use_is_reported_with_its_service(loop: str) -> None:
             task = await FakeTask("t1", "a").start()
             conversation = await manager.wait_for_watcher("a")
             await publish(manager, [a], full_snapshot(5, on_host(task), nodes=(a,)))
-            assert conversation.applied[-1].errors == (f"web: port {PORT}: Address already in use",)
+            assert conversation.applied[-1].errors == (
+                port_error("web", PORT, "Address already in use", is_held=True),
+            )
             squatter.close()
             await task.stop()
 

@@ -27,9 +27,9 @@ class Node:
 
     def build(self, *services: ServiceEndpoints) -> Built:
         by_id = {service.service_id: service for service in services}
-        built = self._table.build(ClusterSnapshot(1, by_id))
+        listeners, errors = self._table.build(ClusterSnapshot(1, by_id))
         self._table.check_invariants()
-        return built
+        return listeners, tuple(map(str, errors))
 
 
 def web(name: str = "web", published: int | None = 80, **placement: str) -> ServiceEndpoints:

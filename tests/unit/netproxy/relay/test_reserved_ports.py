@@ -11,14 +11,19 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.messages.netproxy_errors import (
+    port_error,
+)
 from skep.domain.spec.service import PortMode, Protocol
-from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
+from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import RESERVED_LIMIT, HeldPort, ReservedPorts
 from tests.unit.netproxy.support import PORT, MemoryDisk, Netproxy, fresh_host, service
 
-IN_USE, KEPT = (f"web: port {PORT}: {reason}" for reason in (PORT_IN_USE, PORT_KEPT))
+IN_USE, KEPT = (
+    port_error("web", PORT, reason, is_held=True) for reason in (PORT_IN_USE, PORT_KEPT)
+)
 
 
 def state(

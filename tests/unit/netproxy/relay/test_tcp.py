@@ -14,6 +14,9 @@ import pytest
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.endpoints import EndpointUpdate, NodeEntry
+from skep.domain.messages.netproxy_errors import (
+    port_error,
+)
 from skep.domain.spec.service import Balance
 from skep.netproxy.relay.adapters.accept import FIRST_BYTES
 from skep.netproxy.relay.core.pipe import CHUNK_BYTES, CLIENT
@@ -390,7 +393,9 @@ def test_port_in_use_is_reported_and_opened_once_released_to_services(loop: str)
             host_process = socket.create_server((a.host, PORT))
             await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             conversation = await manager.wait_for_watcher("a")
-            assert conversation.applied[-1].errors == (f"web: port {PORT}: Address already in use",)
+            assert conversation.applied[-1].errors == (
+                port_error("web", PORT, "Address already in use", is_held=True),
+            )
             entry = replace(a.entry, service_ports=(PORT,))
             await publish(manager, [a], full_snapshot(6, service(task), entries=(entry,)))
             host_process.close()

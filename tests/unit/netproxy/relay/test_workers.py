@@ -52,7 +52,10 @@ def web(*tasks: FakeTask) -> Listener:
 
 
 async def serve(relay: Relay, *listeners: Listener) -> tuple[str, ...]:
-    return await relay.serve([replace(listener, host=relay.config.host) for listener in listeners])
+    errors = await relay.serve(
+        [replace(listener, host=relay.config.host) for listener in listeners]
+    )
+    return tuple(map(str, errors))
 
 
 @asynccontextmanager
@@ -158,7 +161,9 @@ def test_hanging_worker_is_reported_killed_and_replaced(monkeypatch: pytest.Monk
             [pid] = relay.worker_pids
             suspend(pid)
             errors = await serve(relay, web(new))
-            assert errors == ("relay worker 0 did not respond within 0.3 s; restarting it",)
+            assert errors == (
+                "published ports: relay worker 0 did not respond within 0.3 s; restarting it",
+            )
             # It may not have received the last update, so it must be gone when apply returns.
             assert not is_running(pid)
             assert await request_name(ingress(relay)) == "t2"

@@ -6,8 +6,9 @@ from skep.api import codec
 from skep.cli.spec.ingress import Router, router_spec
 from skep.domain.base import replace
 from skep.domain.messages.attach import SetRouterPortsRequest, SetRouterPortsResponse
+from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.service import PROCESS
-from skep.domain.wire_text import PORT_KEPT
+from skep.netproxy.relay.adapters.reserved_ports import PORT_KEPT
 from skep.runtime.env import Env, Service
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallFailed, CallSucceeded, StartCall, TaskEvent
@@ -29,7 +30,7 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
 
         async def handle_request(data: bytes) -> bytes:
             assert codec.decode(SetRouterPortsRequest, data).ports == (80, 443)
-            return codec.encode(SetRouterPortsResponse(problem=problems.pop(0)))
+            return codec.encode(SetRouterPortsResponse(problem=problems.pop(0), held_ports=(80,)))
 
         async def report(event: TaskEvent) -> None:
             events.append(event)
@@ -47,7 +48,8 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
                 await env.clock.sleep(0.1)
             assert sum(machine.starts.values()) == count - 1
         task_id = ROUTER.task.id
-        assert events[0] == CallFailed(task_id, Call.START, f"port 80: {PORT_KEPT}", True)
+        cause = Cause(code=ProblemCode.PORT_HELD, details=(("ports", "80"),))
+        assert events[0] == CallFailed(task_id, Call.START, f"port 80: {PORT_KEPT}", True, cause)
         assert isinstance(events[1], CallSucceeded)
         # Ports are not checked for other services.
         await TaskNetwork(env, ADDRESS).check_ports(WEB.spec)

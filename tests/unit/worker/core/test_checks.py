@@ -7,6 +7,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
+from skep.explain.conditions import describe_status
 from skep.worker.core.checks import UNCONFIRMED_CLAIM_S
 from skep.worker.core.events import Call, CallSucceeded, ScheduleCall, StartCall, TaskEffect
 from skep.worker.core.health import kill_delay_s
@@ -60,9 +61,9 @@ def test_task_is_starting_until_healthy_and_ready(first: Call) -> None:
 def test_task_is_reported_unready_only_once_it_is_healthy() -> None:
     task = Member(HEALTH)
     task.check(Call.READY_PROBE, "no quorum")
-    assert (task.status.is_unready, task.status.message) == (False, "starting")
+    assert (task.status.is_unready, describe_status(task.status)) == (False, "starting")
     task.check(Call.PROBE, None)
-    assert (task.status.is_unready, task.status.message) == (True, "not ready: no quorum")
+    assert (task.status.is_unready, describe_status(task.status)) == (True, "not ready: no quorum")
 
 
 def test_readiness_goes_down_after_retries_and_up_after_one_success() -> None:
@@ -74,9 +75,9 @@ def test_readiness_goes_down_after_retries_and_up_after_one_success() -> None:
     assert task.status.counter == counter
     task.check(Call.READY_PROBE, "no quorum")
     assert (task.status.state, task.status.is_unready) == (TaskState.RUNNING, True)
-    assert task.status.message == "not ready: no quorum"
+    assert describe_status(task.status) == "not ready: no quorum"
     task.check(Call.READY_PROBE, None)
-    assert (task.status.is_available, task.status.message) == (True, "ready")
+    assert (task.status.is_available, describe_status(task.status)) == (True, "ready")
 
 
 @pytest.mark.parametrize("was_ready", [False, True])
@@ -98,7 +99,7 @@ def test_unready_task_is_stopped_when_it_becomes_unhealthy() -> None:
     task.check(Call.READY_PROBE, "no quorum")
     effects = [task.check(Call.PROBE, "hung") for _ in range(HEALTH.retries)]
     assert effects[-1] == [task.call(Call.STOP)]
-    assert (task.status.is_unready, task.status.message) == (False, "unhealthy: hung")
+    assert (task.status.is_unready, describe_status(task.status)) == (False, "unhealthy: hung")
 
 
 def test_leader_check_continues_until_the_process_exits() -> None:

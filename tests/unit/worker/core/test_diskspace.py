@@ -59,7 +59,7 @@ def test_disk_full_condition_clears_with_hysteresis() -> None:
     problems = [
         alarms.update([DiskUsage("/state", 1, GIB, free * MIB)]).problem for free in (8, 7, 9, 11)
     ]
-    full = "the disk containing /state is full; free some space"
+    full = "the disk containing /state is full"
     assert problems == ["", full, full, ""]
 
 
@@ -69,5 +69,5 @@ def test_a_full_engine_disk_blocks_only_containers_unless_the_agent_shares_it() 
         warning="the disk containing /docker is full", is_engine_disk_full=True
     )
     assert DiskAlarms(85).update([docker], [docker]) == DiskCondition(
-        problem="the disk containing /docker is full; free some space", is_engine_disk_full=True
+        problem="the disk containing /docker is full", is_engine_disk_full=True
     )

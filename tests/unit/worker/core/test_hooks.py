@@ -10,6 +10,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import HealthCheck
+from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call, ScheduleCall
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE
 from skep.worker.engine.protocol import ExistingState
@@ -52,9 +53,9 @@ def test_per_replica_pre_start_hooks_run_before_start() -> None:
     task = task_with(pre_start=(*HOOK, *STEP))
     task.begin()
     assert task.done(Call.PREPARE)[-1] == task.call(Call.PRE_START)
-    assert task.status.message == "pre_start is running"
+    assert describe_status(task.status) == "pre_start is running"
     assert task.done(Call.PRE_START) == [task.call(Call.START)]
-    assert (task.status.state, task.status.message) == (S.STARTING, "starting")
+    assert (task.status.state, describe_status(task.status)) == (S.STARTING, "starting")
 
 
 def test_per_revision_pre_start_hooks_are_not_run_by_task() -> None:
@@ -81,7 +82,10 @@ def test_retried_start_does_not_repeat_pre_start_hooks() -> None:
 def test_a_task_is_healthy_only_after_its_hooks(health: HealthCheck | None) -> None:
     task = ready_task(health=health, post_start=HOOK)
     assert task.started() == [task.call(Call.WAIT), task.call(Call.POST_START)]
-    assert (task.status.state, task.status.message) == (S.STARTING, "post_start is running")
+    assert (task.status.state, describe_status(task.status)) == (
+        S.STARTING,
+        "post_start is running",
+    )
     assert task.status.pid == 101
     effects = task.done(Call.POST_START, 5.0)
     if health is None:

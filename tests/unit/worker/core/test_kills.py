@@ -7,6 +7,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
+from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call, ScheduleCall, TaskEffect
 from skep.worker.core.health import kill_delay_s
 from skep.worker.engine.core.check_output import NotExecutable
@@ -84,6 +85,6 @@ def test_new_task_waits_for_its_check_unless_the_executable_is_missing() -> None
     task.due(Call.PROBE, 5.0)
     task.failed(Call.PROBE, "no engine", 5.0, is_retryable=True)
     assert task.status.state is TaskState.STARTING
-    assert task.status.message == "health check could not be started: no engine"
+    assert describe_status(task.status) == "health check could not be started: no engine"
     task.due(Call.PROBE, 6.0)
     assert task.record_result(NotExecutable("not found"), 6.0) == [task.call(Call.STOP)]

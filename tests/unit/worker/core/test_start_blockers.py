@@ -7,6 +7,7 @@ import pytest
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call
 from skep.worker.engine.protocol import ExistingState
 from tests.unit.worker.fakes import assignment
@@ -46,7 +47,7 @@ def test_task_waits_for_stopping_task_in_same_slot(new: Assignment) -> None:
     assert starts(driver) == []
     task = driver.core.task(new.task.id)
     assert task is not None
-    assert task.status.message == "waiting for task old in the same slot to stop"
+    assert describe_status(task.status) == "waiting for task old in the same slot to stop"
     finish_stop(driver, "old")
     driver.now = 10.4
     driver.due(Call.START, "new")

@@ -9,8 +9,10 @@ import pytest
 from skep.domain.base import SECOND_NS, NetworkId, TaskId, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Attachment, TaskStatus
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import HealthCheck
+from skep.explain.conditions import describe_status
 from skep.worker.core.calls import MAX_ATTEMPTS
 from skep.worker.core.events import (
     Call,
@@ -24,9 +26,10 @@ from skep.worker.core.events import (
     StartCall,
     TaskEffect,
 )
-from skep.worker.core.final_status import KILLED_MESSAGE, summarize_output
+from skep.worker.core.final_status import summarize_output
 from skep.worker.core.stopping import DRAIN_DEADLINE_S, DRAIN_WINDOW_S
 from skep.worker.core.task import TaskMachine
+from skep.worker.engine.core.causes import describe_timeout
 from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Healthy, Started
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at, existing
@@ -140,7 +143,7 @@ def test_prepare_progress_becomes_status_message() -> None:
     task.begin()
     counter = task.status.counter
     assert task.reported(Call.PREPARE, "pulling web: 34 % of 120 MB") == []
-    assert task.status.message == "pulling web: 34 % of 120 MB"
+    assert describe_status(task.status) == "pulling web: 34 % of 120 MB"
     assert (task.status.state, task.status.counter) == (S.PREPARING, counter + 1)
 
 
@@ -245,7 +248,9 @@ def test_temporary_errors_are_retried_up_to_limit() -> None:
         assert task.due(Call.PREPARE, now) == [task.call(Call.PREPARE)]
         reported.append(task.status)
     # The error is reported immediately, and only once.
-    assert {(status.state, status.message) for status in reported} == {(S.PREPARING, "busy")}
+    assert {(status.state, describe_status(status)) for status in reported} == {
+        (S.PREPARING, "busy")
+    }
     assert len({status.counter for status in reported}) == 1
     assert delays == [0.5, 1.0, 2.0, 4.0, 8.0]
     task.failed(Call.PREPARE, "busy", now, is_retryable=True)
@@ -297,8 +302,9 @@ def test_stop_is_retried_until_it_succeeds() -> None:
     [
         (0, "", S.COMPLETE, ""),
         (3, "", S.FAILED, "task: non-zero exit (3)"),
+        (137, "", S.FAILED, "task: non-zero exit (137): killed by signal 9 (SIGKILL)"),
         (137, "out of memory", S.FAILED, "task: non-zero exit (137): out of memory"),
-        (127, "exit code 127: no go", S.FAILED, "task: non-zero exit (127): no go"),
+        (127, "no go", S.FAILED, "task: non-zero exit (127): no go"),
     ],
 )
 def test_task_that_exits_on_its_own_gets_final_state(
@@ -334,7 +340,7 @@ def test_status_message_reports_forced_kill(code: int, now: float, is_forced: bo
     task.want(DesiredState.SHUTDOWN, 100.0)
     task.ended(code, now)
     task.done(Call.STOP, now)
-    assert task.status.message == (KILLED_MESSAGE if is_forced else "stopped")
+    assert task.status.reason is (TaskReason.KILLED if is_forced else TaskReason.STOPPED)
     assert task.status.error == ""
 
 
@@ -417,7 +423,7 @@ def test_an_unstarted_task_is_removed_as_well() -> None:
         *transitions("stop requested", S.READY, S.SHUTDOWN),
         task.call(Call.REMOVE),
     ]
-    assert task.status.message == "never started"
+    assert describe_status(task.status) == "never started"
 
 
 # --------------------------------------------------------------------------------- draining
@@ -549,10 +555,10 @@ def test_consecutive_probe_failures_fail_task() -> None:
     task = running_task(health=HEALTH)
     assert task.record_result("refused", 2.0) == [ScheduleCall(Call.PROBE, T1, 3.0)]
     assert task.status.is_healthy
-    assert task.status.message == "healthy"
+    assert describe_status(task.status) == "healthy"
     assert task.record_result("Traceback:\n  refused   again\n\n", 3.0) == [task.call(Call.STOP)]
     assert not task.status.is_healthy
-    assert task.status.message == "unhealthy: refused again"
+    assert describe_status(task.status) == "unhealthy: refused again"
     assert task.status.state is S.RUNNING
     task.ended(143)
     assert task.done(Call.STOP) == transitions("unhealthy", S.RUNNING, S.FAILED)
@@ -567,7 +573,7 @@ def test_consecutive_probe_failures_fail_task() -> None:
         (" \n ", ""),
         ("refused", "refused"),
         ("Traceback\n  File x\nURLError: refused\n", "URLError: refused"),
-        ("timed out after 3 s: trying\nstill  trying", "timed out after 3 s: still trying"),
+        (describe_timeout(3, "trying\nstill  trying"), "timed out after 3 s: still trying"),
         ("timed out after 3 s: trying", "timed out after 3 s: trying"),
         ("a\n" + "x" * 201, "x" * 199 + "…"),
         ("x" * 200, "x" * 200),
@@ -602,11 +608,11 @@ def test_slow_start_reports_probe_failure_during_start_period() -> None:
     for now in (0.5, 9.9, 10.0, 40.0):
         task.due(Call.PROBE, now)
         task.record_result(f"refused at {now}", now)
-        messages.append(task.status.message)
+        messages.append(describe_status(task.status))
     failing = "health check failing: refused at 10.0"
     assert messages == ["starting", "starting", failing, failing]
     task.record_result(None, 41.0)
-    assert (task.status.state, task.status.message) == (S.RUNNING, "healthy")
+    assert (task.status.state, describe_status(task.status)) == (S.RUNNING, "healthy")
 
 
 def test_exit_before_healthy_fails_for_any_exit_code() -> None:
@@ -725,7 +731,7 @@ def test_an_unsaved_preparation_is_undone() -> None:
     task = Driver(assignment(desired=DesiredState.SHUTDOWN))
     assert task.begin(0.0, existing("t1", ExistingState.PREPARED)) == [task.call(Call.STOP)]
     task.done(Call.STOP)
-    assert (task.status.state, task.status.message) == (S.SHUTDOWN, "never started")
+    assert (task.status.state, describe_status(task.status)) == (S.SHUTDOWN, "never started")
 
 
 def test_process_of_finished_task_is_stopped() -> None:

@@ -1,4 +1,4 @@
-"""Tests for deriving actionable failure causes from the engines' actual error messages."""
+"""Tests for the causes that engines attach to their errors and exits."""
 
 from __future__ import annotations
 
@@ -6,94 +6,83 @@ import pytest
 
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.imagename import parse_image
-from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.errors import Rejected
 from skep.worker.engine.core import causes
 from skep.worker.engine.docker.core import errors
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.pull import translate_pull_error
-from skep.worker.engine.docker.core.state import describe_oom
+from skep.worker.engine.docker.core.state import explain_external_signal, explain_oom
 from skep.worker.engine.process.adapters.host import check_executable
-from skep.worker.engine.process.core.records import ExitRecord, explain_exit
+from skep.worker.engine.process.core.records import (
+    ExitRecord,
+    exit_cause,
+    explain_exit,
+    format_exit,
+    parse_exit,
+)
 from tests.unit.worker.engine.docker.core.test_last_output import RECORD
 
 MISSING = 'OCI runtime create failed: runc create failed: exec: "x": executable file not found'
 
 
-def _missing_executable_error() -> str:
+def _missing_executable() -> Cause | None:
     with pytest.raises(Rejected) as caught:
         check_executable("nope", "/nowhere", "/")
-    return str(caught.value)
+    return causes.cause_of(caught.value)
 
 
-def _exit(code: int, output: str = "", *, is_oom: bool = False) -> str:
-    return explain_exit(ExitRecord(exit_code=code), output, is_oom=is_oom, memory_bytes=9)
+def _process_exit(code: int, output: str = "", *, is_oom: bool = False) -> Cause | None:
+    """Return the cause of a process's exit, as an agent that has restarted reads it."""
+    record = explain_exit(ExitRecord(exit_code=code), output, is_oom=is_oom, memory_bytes=9)
+    stored = parse_exit(format_exit(record))
+    assert stored is not None
+    return exit_cause(stored, 9)
+
+
+def _api_error(message: str) -> Cause | None:
+    return causes.cause_of(translate_error(ApiError(400, message), ""))
+
+
+def _pull_error(message: str) -> Cause | None:
+    return causes.cause_of(translate_pull_error(message, parse_image("web:9"), None))
+
+
+def _output(line: str) -> Cause | None:
+    explanation = errors.explain_output([line], RECORD)
+    return None if explanation is None else explanation.cause
 
 
 @pytest.mark.parametrize(
-    ("message", "code", "facts"),
+    ("cause", "code", "details"),
     [
-        (_missing_executable_error(), ProblemCode.NO_PROGRAM, {"program": "nope"}),
-        (_exit(127, "setpriv: failed to execute x: No such file"), ProblemCode.NO_PROGRAM, {}),
-        # As stored by a 0.2.0 agent.
-        ('"nope" is no program on this node', ProblemCode.NO_PROGRAM, {"program": "nope"}),
+        (_missing_executable(), ProblemCode.NO_PROGRAM, {"program": "nope"}),
+        (_process_exit(127, "setpriv: failed to execute x: No such"), ProblemCode.NO_PROGRAM, {}),
+        (_api_error(MISSING), ProblemCode.NO_IMAGE_PROGRAM, {"program": "x"}),
+        (_api_error("No command specified"), ProblemCode.NO_IMAGE_PROGRAM, {}),
+        (_pull_error("manifest unknown"), ProblemCode.NO_IMAGE, {"image": "web:9"}),
         (
-            str(translate_error(ApiError(400, MISSING), "")),
-            ProblemCode.NO_IMAGE_PROGRAM,
-            {"program": "x"},
-        ),
-        (
-            str(translate_error(ApiError(400, "No command specified"), "")),
-            ProblemCode.NO_IMAGE_PROGRAM,
-            {},
-        ),
-        (
-            str(translate_pull_error("manifest unknown", parse_image("web:9"), None)),
-            ProblemCode.NO_IMAGE,
-            {"image": "web:9"},
-        ),
-        (
-            str(
-                translate_pull_error(
-                    "no matching manifest for linux/arm64", parse_image("web:9"), None
-                )
-            ),
+            _pull_error("no matching manifest for linux/arm64"),
             ProblemCode.WRONG_PLATFORM,
             {"image": "web:9"},
         ),
-        (
-            str(translate_error(ApiError(400, "exec format error"), "")),
-            ProblemCode.WRONG_PLATFORM,
-            {},
-        ),
-        (errors.explain_output(["exec format error"], RECORD), ProblemCode.WRONG_PLATFORM, {}),
-        (describe_oom(137, 64), ProblemCode.OUT_OF_MEMORY, {"limit": "64"}),
-        (describe_oom(1, None), ProblemCode.OUT_OF_MEMORY, {}),
-        (_exit(137, is_oom=True), ProblemCode.OUT_OF_MEMORY, {"limit": "9"}),
-        (
-            errors.explain_output(["sh: can't fork"], RECORD),
-            ProblemCode.OUT_OF_PROCESSES,
-            {"limit": str(RECORD.pids)},
-        ),
-        (
-            f"port 443: {PORT_IN_USE}; port 80: {PORT_KEPT}",
-            ProblemCode.PORT_HELD,
-            {"ports": "80,443"},
-        ),
+        (_api_error("exec format error"), ProblemCode.WRONG_PLATFORM, {}),
+        (_output("exec format error"), ProblemCode.WRONG_PLATFORM, {}),
+        (explain_oom(137, 64).cause, ProblemCode.OUT_OF_MEMORY, {"limit": "64"}),
+        (explain_oom(1, None).cause, ProblemCode.OUT_OF_MEMORY, {}),
+        (_process_exit(137, is_oom=True), ProblemCode.OUT_OF_MEMORY, {"limit": "9"}),
+        (_output("sh: can't fork"), ProblemCode.OUT_OF_PROCESSES, {"limit": str(RECORD.pids)}),
+        (explain_external_signal("15").cause, ProblemCode.INTERRUPTED, {}),
     ],
 )
-def test_cause_is_derived_from_engine_error(
-    message: str, code: ProblemCode, facts: dict[str, str]
+def test_engines_attach_a_cause(
+    cause: Cause | None, code: ProblemCode, details: dict[str, str]
 ) -> None:
-    cause = Cause(code=code, details=tuple(facts.items()))
-    assert causes.classify_failure(message, is_started=True) == cause
+    assert cause == Cause(code=code, details=tuple(details.items()))
 
 
-def test_unrecognized_error_has_cause_only_before_start() -> None:
-    assert causes.classify_failure("exit code 3", is_started=True) is None
-    assert causes.classify_failure("no /srv", is_started=False) == Cause(
-        code=ProblemCode.NOT_STARTED
-    )
+def test_text_that_resembles_a_known_error_has_no_cause() -> None:
+    assert _process_exit(127, 'executable "x" not found on this node: out of memory') is None
+    assert _api_error("its limit is 5 processes") is None
 
 
 @pytest.mark.parametrize(

@@ -450,7 +450,7 @@ class DockerEngine:
             if record.steps:
                 self._work.spawn(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
             if task.has_died or not is_live(state):
-                self._work.spawn(f"docker-end-{record.task_id}", self._tasks.record_exit(task, ""))
+                self._work.spawn(f"docker-end-{record.task_id}", self._tasks.record_exit(task))
 
     def _stop_actions(self, task: TrackedTask) -> StopActions:
         record = task.record
@@ -463,7 +463,7 @@ class DockerEngine:
         return StopActions(
             send,
             kill=lambda: self._api.kill(record.container_id, "9"),
-            force=lambda: self._tasks.record_exit(task, ""),
+            force=lambda: self._tasks.record_exit(task),
         )
 
     async def _stop(self, task: TrackedTask, stop: TaskStop) -> None:

@@ -29,6 +29,7 @@ from skep.domain.download_limits import (
     TooSlow,
 )
 from skep.domain.messages.session import RegistryCredentials
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import (
     BUILTIN_REGISTRY,
@@ -39,7 +40,7 @@ from skep.domain.spec.imagename import (
 )
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.cleanup import Cleaner
 from skep.worker.engine.docker.core.cleanup import DIGEST_TAG
@@ -148,9 +149,10 @@ class Images:
         assert info is not None
         node_architecture = (await self._api.get_capabilities()).architecture
         if not can_run_on(info.architecture, node_architecture, _list_binfmt_handlers()):
-            raise Rejected(
-                f'image "{info.reference}" {causes.BUILT_FOR} {info.architecture}; '
-                f"this node is {node_architecture}"
+            raise TaskRejected(
+                f'image "{info.reference}" is built for {info.architecture}; '
+                f"this node is {node_architecture}",
+                build_cause(ProblemCode.WRONG_PLATFORM, image=info.reference),
             )
         return info
 

@@ -19,6 +19,7 @@ from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook, per_replica
 from skep.domain.spec.imagename import parse_image, select_credentials
@@ -26,7 +27,7 @@ from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.dns_defaults import read_dns_defaults
@@ -355,8 +356,14 @@ async def check_start(api: DockerApi, container_id: str) -> None:
         exists |= mode is not None
     program = details["Path"]
     if exists:
-        raise Rejected(f'"{program}" {causes.IN_IMAGE} is not executable (exit code 126)')
-    raise Rejected(f'executable "{program}" not found {causes.IN_IMAGE} (exit code 127)')
+        raise TaskRejected(
+            f'"{program}" in the image is not executable (exit code 126)',
+            build_cause(ProblemCode.NO_IMAGE_PROGRAM, program=program),
+        )
+    raise TaskRejected(
+        f'executable "{program}" not found in the image (exit code 127)',
+        build_cause(ProblemCode.NO_IMAGE_PROGRAM, program=program),
+    )
 
 
 def _candidate_paths(details: dict[str, Any]) -> list[str]:

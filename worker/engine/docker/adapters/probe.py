@@ -21,6 +21,7 @@ from skep.runtime.env import Env
 from skep.worker.engine.adapters import procfs
 from skep.worker.engine.adapters.probe_sockets import ProbedTask
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.causes import describe_timeout
 from skep.worker.engine.core.check_output import classify_failure
 from skep.worker.engine.core.procstat import Stat, find_leaves, find_process_tree
 from skep.worker.engine.docker.adapters.api import DockerApi
@@ -92,7 +93,7 @@ async def run(
     finally:
         running.cancel()
         running.add_done_callback(lambda done: done.cancelled() or done.exception())
-    return f"timed out after {timeout_s:g} s" + (f": {text}" if text else "")
+    return describe_timeout(timeout_s, text)
 
 
 def _get_result(state: Mapping[str, Any], output: str) -> str | None:

@@ -16,7 +16,8 @@ from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.stopping import TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
+from skep.worker.engine.core.causes import Explanation
+from skep.worker.engine.core.exits import EXIT_KILLED, describe_signal
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths
@@ -37,8 +38,8 @@ from skep.worker.engine.docker.core.records import (
 from skep.worker.engine.docker.core.state import (
     EXITED_WHILE_ENGINE_DOWN,
     LIVE,
-    describe_external_signal,
-    describe_oom,
+    explain_external_signal,
+    explain_oom,
     is_live,
     parse_exit,
     parse_started,
@@ -168,7 +169,7 @@ class TaskTracker:
 
     async def on_listing(self, listing: Sequence[Mapping[str, Any]]) -> None:
         """Reconcile tasks with a container listing, recording any exits that were missed."""
-        reason = EXITED_WHILE_ENGINE_DOWN if self.listed.is_set() else ""
+        reason = EXITED_WHILE_ENGINE_DOWN if self.listed.is_set() else None
         work = []
         states = {str(entry["Id"]): str(entry["State"]) for entry in listing}
         for entry in listing:
@@ -179,7 +180,7 @@ class TaskTracker:
             state = states.get(task.record.container_id)
             if task.is_running and state not in LIVE:
                 task.has_died = True
-                work.append(self.record_exit(task, reason if state else ""))
+                work.append(self.record_exit(task, reason if state else None))
             elif task.is_running:
                 # Docker keeps listing a container as running if it exited while the disk was full
                 # (findings/docker-list-after-full-disk.sh).
@@ -214,12 +215,12 @@ class TaskTracker:
                 task.out_of_memory.set()
             case "die":
                 task.has_died, task.die_exit_code = True, int(attributes.get("exitCode") or 0)
-                self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task, ""))
+                self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task))
             case "start" if task.record.exit is not None:
                 self._work.spawn(f"docker-again-{task.record.task_id}", self._kill_restarted(task))
             case "destroy" | "remove" if task.is_running:
                 task.has_died = True
-                self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task, ""))
+                self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task))
 
     async def _kill_restarted(self, task: TrackedTask) -> None:
         """Kill a container that was restarted externally after its task was replaced."""
@@ -263,7 +264,7 @@ class TaskTracker:
             self.forget(task)
             await self._work.in_thread(self._files.unlink, task.record.container_id)
             await self._work.in_thread(self._files.remove_task, task.record.task_id)
-        await self.record_exit(task, "")
+        await self.record_exit(task)
 
     async def adopt_state(self, task: TrackedTask) -> None:
         """Update a task's record to reflect whether its container was started.
@@ -296,7 +297,7 @@ class TaskTracker:
 
     # ----------------------------------------------------------------------------- task exits
 
-    async def record_exit(self, task: TrackedTask, reason: str) -> None:
+    async def record_exit(self, task: TrackedTask, known: Explanation | None = None) -> None:
         """Record the exit of a task if its container has exited or was removed."""
         async with task.lock:
             if not task.is_running:
@@ -318,15 +319,14 @@ class TaskTracker:
                     await self._env.clock.within(
                         OUT_OF_MEMORY_DEADLINE_S, task.out_of_memory.wait()
                     )
-            exit_ = self._build_exit(task, details["State"] if details else None, reason)
+            exit_ = self._build_exit(task, details["State"] if details else None, known)
             if (
-                reason == EXITED_WHILE_ENGINE_DOWN
+                known is EXITED_WHILE_ENGINE_DOWN
                 and not exit_.exit_code
                 and await self._stops_containers_on_shutdown()
             ):
                 exit_ = replace(exit_, is_interrupted=True)
-            is_explained = exit_.reason != describe_exit(exit_.exit_code)
-            if exit_.exit_code and not (is_explained or task.is_stop_requested):
+            if exit_.exit_code and not (exit_.reason or task.is_stop_requested):
                 exit_ = await self._explain_exit(task, exit_, (details or {}).get("LogPath", ""))
             await self.release(task.record.task_id)
             await self._work.in_thread(self._files.unlink, task.record.container_id)
@@ -350,29 +350,30 @@ class TaskTracker:
         return False
 
     def _build_exit(
-        self, task: TrackedTask, state: Mapping[str, Any] | None, known_reason: str
+        self, task: TrackedTask, state: Mapping[str, Any] | None, known: Explanation | None
     ) -> Exit:
         now, is_interrupted = self._env.wall(), False
         if task.external_signal is not None and not task.is_stop_requested:
             signal, signaled_at = task.external_signal
             if self._env.now() - signaled_at < EXTERNAL_SIGNAL_WINDOW_S:
-                known_reason, is_interrupted = (
-                    known_reason or describe_external_signal(signal),
+                known, is_interrupted = (
+                    known or explain_external_signal(signal),
                     True,
                 )
         if state is None:
             exit_ = removed_exit(now)
             code = exit_.exit_code if task.die_exit_code is None else task.die_exit_code
             return replace(exit_, exit_code=code)
-        exit_ = parse_exit(state, task.record, now, known_reason)
+        exit_ = parse_exit(state, task.record, now, known)
         exit_ = replace(exit_, is_interrupted=is_interrupted)
         if task.out_of_memory.is_set() and not state.get("OOMKilled"):
-            reason = describe_oom(exit_.exit_code, task.record.memory_bytes)
-            return replace(exit_, reason=reason)
-        if exit_.reason == describe_exit(EXIT_KILLED) and _may_be_oom_killed(task, state):
+            reason, cause = explain_oom(exit_.exit_code, task.record.memory_bytes)
+            return replace(exit_, reason=reason, cause=cause)
+        if not exit_.reason and _may_be_oom_killed(task, state):
             # A busy engine may stop monitoring the container before it reports the OOM event.
-            reason = describe_oom(exit_.exit_code, task.record.memory_bytes)
-            return replace(exit_, reason=f"{exit_.reason}, possibly {reason}")
+            reason, cause = explain_oom(exit_.exit_code, task.record.memory_bytes)
+            reason = f"{describe_signal(exit_.exit_code)}, possibly {reason}"
+            return replace(exit_, reason=reason, cause=cause)
         return exit_
 
     async def _explain_exit(self, task: TrackedTask, exit_: Exit, log_path: str) -> Exit:
@@ -383,10 +384,11 @@ class TaskTracker:
                 LAST_OUTPUT_DEADLINE_S,
                 last_lines(self._api, self._env, task.record.container_id, errors.OUTPUT_LINES),
             )
-            if reason := errors.explain_output(lines, task.record):
-                return replace(exit_, reason=reason)
+            if explanation := errors.explain_output(lines, task.record):
+                return replace(exit_, reason=explanation.text, cause=explanation.cause)
         if await self._work.in_thread(_is_disk_full, log_path):
-            return replace(exit_, reason=f"{exit_.reason}; {errors.DISK_FULL}")
+            reasons = filter(None, (describe_signal(exit_.exit_code), errors.DISK_FULL))
+            return replace(exit_, reason="; ".join(reasons))
         return exit_
 
     async def release(self, task_id: TaskId) -> None:

@@ -13,13 +13,14 @@ from skep.domain.options.engine import container_to_engine
 from skep.domain.options.templates import TemplateValues
 from skep.domain.own_names import find_own_names
 from skep.domain.rows.objects import default_hostname
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.core.listeners import TASK_DNS
 from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
@@ -116,8 +117,9 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
     """Build the body of POST /containers/create. Raises Rejected if the spec cannot run here."""
     run, container = inputs.run, inputs.run.container
     if not (run.command or run.args or inputs.image.entrypoint or inputs.image.command):
-        raise Rejected(
-            f"image {run.image} {causes.NO_DEFAULT_COMMAND}, and the service does not specify one",
+        raise TaskRejected(
+            f"image {run.image} has no default command, and the service does not specify one",
+            build_cause(ProblemCode.NO_IMAGE_PROGRAM),
             field="spec.task.run.command",
         )
     body: dict[str, Any] = {

@@ -10,8 +10,9 @@ import json
 import re
 from collections.abc import Sequence
 
+from skep.domain.rows.problems import ProblemCode
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import Explanation, TaskRejected, build_cause
 from skep.worker.engine.docker.core.records import ContainerRecord
 
 # The status that aiodocker uses when the engine is unreachable.
@@ -65,12 +66,12 @@ _TEMPORARY = {
         "a published port is already in use on this node"
     ),
 }
-# Permanent errors, in the same format. The first match wins.
-_PERMANENT = {
+# Permanent errors, in the same format or with a cause. The first match wins.
+_PERMANENT: dict[str, str | tuple[str, ProblemCode]] = {
     r"No such image: (\S+)": r"No such image: \1",
     "No command specified": (
-        f"the image {causes.NO_DEFAULT_COMMAND}, and the service does not specify one: set "
-        "`command`"
+        "the image has no default command, and the service does not specify one: set `command`",
+        ProblemCode.NO_IMAGE_PROGRAM,
     ),
     # Must come first: runc reports a missing executable in the image with a similar message.
     'exec: "docker-init": executable file not found|to rootfs at "/sbin/docker-init"': (
@@ -78,13 +79,21 @@ _PERMANENT = {
         "remove `init`"
     ),
     r'exec: "([^"]*)": (?:stat \S+: no such file|executable file not found)': (
-        rf'executable "\1" not found {causes.IN_IMAGE} (exit code 127)'
+        r'executable "\1" not found in the image (exit code 127)',
+        ProblemCode.NO_IMAGE_PROGRAM,
     ),
     'exec: "([^"]*)": permission denied': (
-        rf'"\1" {causes.IN_IMAGE} is not executable (exit code 126)'
+        r'"\1" in the image is not executable (exit code 126)',
+        ProblemCode.NO_IMAGE_PROGRAM,
     ),
-    'exec: "([^"]*)": is a directory': rf'"\1" {causes.IN_IMAGE} is a directory (exit code 126)',
-    "exec format error": f"the image is built {causes.OTHER_ARCHITECTURE}: exec format error",
+    'exec: "([^"]*)": is a directory': (
+        r'"\1" in the image is a directory (exit code 126)',
+        ProblemCode.NO_IMAGE_PROGRAM,
+    ),
+    "exec format error": (
+        "the image is built for another architecture: exec format error",
+        ProblemCode.WRONG_PLATFORM,
+    ),
     r"namespace path: lstat \S+: no such file|network namespace path: faccessat": (
         "the container's network namespace no longer exists"
     ),
@@ -168,10 +177,15 @@ def find_conflicting_container(error: ApiError) -> str | None:
 
 def translate_error(error: ApiError, context: str) -> Rejected | Retryable:
     """Convert an API error to Rejected or Retryable. `context` prefixes unrecognized errors."""
-    for kind, patterns in ((Retryable, _TEMPORARY), (Rejected, _PERMANENT)):
-        for pattern, text in patterns.items():
-            if match := re.search(pattern, error.message, re.IGNORECASE):
-                return kind(match.expand(text))
+    for pattern, text in _TEMPORARY.items():
+        if match := re.search(pattern, error.message, re.IGNORECASE):
+            return Retryable(match.expand(text))
+    for pattern, entry in _PERMANENT.items():
+        if match := re.search(pattern, error.message, re.IGNORECASE):
+            if isinstance(entry, str):
+                return Rejected(match.expand(entry))
+            program = next(iter(match.groups()), None)
+            return TaskRejected(match.expand(entry[0]), build_cause(entry[1], program=program))
     text = f"{context}: {_WRAPPER_PREFIXES.sub('', error.message).removesuffix(': unknown')}"
     # Client errors are permanent. Server errors are temporary, unless the OCI runtime failed to set
     # up the container.
@@ -199,22 +213,25 @@ _NO_PROCESS = re.compile(
 )
 
 
-def explain_output(lines: Sequence[str], record: ContainerRecord) -> str:
-    """Return the last log line that matches a known failure, with an explanation, or ""."""
+def explain_output(lines: Sequence[str], record: ContainerRecord) -> Explanation | None:
+    """Return the last log line that matches a known failure, with an explanation."""
     for line in reversed(lines):
         if explanation := _explain_line(line, record):
-            return f"{' '.join(line.split())[:_LIMIT]} ({explanation})"
-    return ""
+            quote = " ".join(line.split())[:_LIMIT]
+            return Explanation(f"{quote} ({explanation.text})", explanation.cause)
+    return None
 
 
-def _explain_line(line: str, record: ContainerRecord) -> str:
+def _explain_line(line: str, record: ContainerRecord) -> Explanation | None:
     if _NOT_EXECUTABLE.search(line):
-        return (
-            f"the executable is built {causes.OTHER_ARCHITECTURE}, or is a script without a "
-            "shebang line such as #!/bin/sh"
+        return Explanation(
+            "the executable is built for another architecture, or is a script without a "
+            "shebang line such as #!/bin/sh",
+            build_cause(ProblemCode.WRONG_PLATFORM),
         )
     if _NO_SPACE.search(line):
-        return "the node's disk or a volume is full"
+        return Explanation("the node's disk or a volume is full")
     if record.pids is not None and _NO_PROCESS.search(line):
-        return f"{causes.PROCESS_LIMIT} {record.pids} processes"
-    return ""
+        cause = build_cause(ProblemCode.OUT_OF_PROCESSES, limit=record.pids)
+        return Explanation(f"its limit is {record.pids} processes", cause)
+    return None

@@ -15,10 +15,11 @@ from skep.domain.download_limits import (
     check_count,
 )
 from skep.domain.messages.session import RegistryCredentials
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import DOCKER_HUB, ImageName
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import TaskRejected, build_cause
 
 _MEGABYTE = 1_000_000
 # Engine messages are truncated to fit in a table row.
@@ -212,7 +213,10 @@ def translate_pull_error(
     if _contains_any(lowered, _NO_SPACE):
         return DiskFull(f"{what}: no space left on this node's disk: {_shorten(message)}")
     if _contains_any(lowered, _WRONG_PLATFORM):
-        return Rejected(f"{what} {causes.NOT_BUILT_FOR_NODE}'s architecture: {_shorten(message)}")
+        return TaskRejected(
+            f"{what} is not built for this node's architecture: {_shorten(message)}",
+            build_cause(ProblemCode.WRONG_PLATFORM, image=image.familiar),
+        )
     if _contains_any(lowered, _RATE_LIMITED):
         return Retryable(f"{what}: too many requests to registry {server}: {_shorten(message)}")
     if _contains_any(lowered, _DENIED):
@@ -220,7 +224,10 @@ def translate_pull_error(
     if _contains_any(lowered, _NO_TLS):
         return Retryable(f"{what}: registry {server} is not trusted: {_shorten(message)}")
     if _contains_any(lowered, _MISSING):
-        return Rejected(f"{what}: registry {server} {causes.NO_SUCH_IMAGE}")
+        return TaskRejected(
+            f"{what}: registry {server} has no such image",
+            build_cause(ProblemCode.NO_IMAGE, image=image.familiar),
+        )
     if _contains_any(lowered, _UNREACHABLE):
         return Retryable(f"{what}: cannot reach registry {server}: {_shorten(message)}")
     return Retryable(f"{what}: {_shorten(message)}")

@@ -8,19 +8,21 @@ from datetime import datetime
 from typing import Any
 
 from skep.domain.base import SECOND_NS
+from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.signals import signal_name
 from skep.domain.spec.service import HealthCheck
-from skep.domain.wire_text import ENGINE_SHUTDOWN
-from skep.worker.engine.core import causes
-from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
+from skep.worker.engine.core.causes import Explanation, build_cause
+from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.docker.core.records import ContainerRecord
 from skep.worker.engine.protocol import Exit, Started
 
 # States of a container that is running or will resume on its own.
 LIVE = frozenset({"running", "paused", "restarting"})
 REMOVED_EXTERNALLY = "the container was removed outside of Skep"
-EXITED_WHILE_ENGINE_DOWN = (
-    f"the container exited while the Docker engine was down, which is expected {ENGINE_SHUTDOWN}"
+_INTERRUPTED = Cause(code=ProblemCode.INTERRUPTED)
+EXITED_WHILE_ENGINE_DOWN = Explanation(
+    "the container exited while the Docker engine was down, which is expected without live-restore",
+    _INTERRUPTED,
 )
 
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
@@ -40,11 +42,11 @@ def parse_started(state: Mapping[str, Any], health: HealthCheck | None) -> Start
 
 
 def parse_exit(
-    state: Mapping[str, Any], record: ContainerRecord, now_ns: int, known_reason: str = ""
+    state: Mapping[str, Any], record: ContainerRecord, now_ns: int, known: Explanation | None = None
 ) -> Exit:
     """Return the exit status of a stopped container.
 
-    `known_reason` is used as the reason unless the container was OOM-killed.
+    `known` is used as the explanation unless the container was OOM-killed.
     """
     code = int(state.get("ExitCode") or 0)
     if code < 0:
@@ -52,12 +54,9 @@ def parse_exit(
         code = EXIT_KILLED
     finished_at_ns = parse_time_ns(state.get("FinishedAt") or "") or now_ns
     if state.get("OOMKilled"):
-        reason = describe_oom(code, record.memory_bytes)
-    elif known_reason:
-        reason = known_reason
-    else:
-        reason = _error(state) or describe_exit(code)
-    return Exit(exit_code=code, finished_at_ns=finished_at_ns, reason=reason)
+        known = explain_oom(code, record.memory_bytes)
+    reason, cause = known or Explanation(_error(state))
+    return Exit(exit_code=code, finished_at_ns=finished_at_ns, reason=reason, cause=cause)
 
 
 def _error(state: Mapping[str, Any]) -> str:
@@ -67,12 +66,12 @@ def _error(state: Mapping[str, Any]) -> str:
     return "" if message.endswith(": container is running") else message
 
 
-def describe_oom(code: int, memory_bytes: int | None) -> str:
-    """Return the exit reason for a task in which a process was OOM-killed."""
+def explain_oom(code: int, memory_bytes: int | None) -> Explanation:
+    """Explain the exit of a task in which a process was OOM-killed."""
     limit = f": its limit is {memory_bytes} bytes" if memory_bytes is not None else ""
-    if code == EXIT_KILLED:
-        return f"{causes.OUT_OF_MEMORY}{limit} (OOM)"
-    return f"{causes.OUT_OF_MEMORY}{limit}; one of its processes was killed (OOM)"
+    victim = "" if code == EXIT_KILLED else "; one of its processes was killed"
+    cause = build_cause(ProblemCode.OUT_OF_MEMORY, limit=memory_bytes)
+    return Explanation(f"out of memory{limit}{victim} (OOM)", cause)
 
 
 def removed_exit(now_ns: int) -> Exit:
@@ -80,16 +79,17 @@ def removed_exit(now_ns: int) -> Exit:
     return Exit(exit_code=EXIT_KILLED, finished_at_ns=now_ns, reason=REMOVED_EXTERNALLY)
 
 
-def describe_external_signal(signal: str) -> str:
-    """Return the exit reason for a task that received a signal from outside Skep.
+def explain_external_signal(signal: str) -> Explanation:
+    """Explain the exit of a task that received a signal from outside Skep.
 
     `signal` is the signal number, or "" if it is unknown.
     """
     number = int(signal) if signal.isdecimal() else 0
     name = signal_name(number) if number else signal or "a signal"
-    return (
+    return Explanation(
         f"the Docker engine sent {name}: a user stopped the container, or the engine shut down "
-        f"{ENGINE_SHUTDOWN}"
+        "without live-restore",
+        _INTERRUPTED,
     )
 
 

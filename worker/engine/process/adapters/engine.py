@@ -48,7 +48,7 @@ from skep.worker.engine.process.adapters.prepare import Preparer, TaskDefaults
 from skep.worker.engine.process.adapters.proc import Sweeper
 from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import Tools, health_command
-from skep.worker.engine.process.core.records import SHIM_LOG_FILE, ExitRecord
+from skep.worker.engine.process.core.records import SHIM_LOG_FILE, ExitRecord, exit_cause
 from skep.worker.engine.protocol import (
     ExistingTask,
     Exit,
@@ -430,6 +430,7 @@ class ProcessEngine:
             exit_code=exit_record.exit_code,
             finished_at_ns=finished_at_ns,
             reason=exit_record.reason,
+            cause=exit_cause(exit_record, record.limits.memory_bytes),
         )
         task.ended.set()
 

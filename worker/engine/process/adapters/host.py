@@ -17,9 +17,10 @@ from typing import Any
 
 from skep.domain.base import Pairs, pairs, replace
 from skep.domain.options.confinement import find_unsafe_process_target
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.volumes import NETWORK_FILESYSTEMS
 from skep.errors import Fatal, Rejected
-from skep.worker.engine.core import causes
+from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.process.adapters import impersonate
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
@@ -159,8 +160,9 @@ def check_executable(
         exists = any(_is_executable(Path(working_dir) / folder / program) for folder in directories)
     if not exists:
         where = "" if "/" in program else f" in PATH ({path})"
-        raise Rejected(
-            f'executable "{program}" {causes.NOT_ON_NODE}{where}{_access_hint(user)}',
+        raise TaskRejected(
+            f'executable "{program}" not found on this node{where}{_access_hint(user)}',
+            build_cause(ProblemCode.NO_PROGRAM, program=program),
             field="spec.task.run.command",
         )
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from skep.runtime.env import Clock
 from skep.worker.engine.adapters.probe_sockets import ProbedTask
+from skep.worker.engine.core.causes import describe_timeout
 from skep.worker.engine.core.check_output import classify_failure
 from skep.worker.engine.process.adapters import openfiles, pids, proc
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
@@ -90,7 +91,7 @@ async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str |
         await clock.within(timeout_s, exited.wait())
     except TimeoutError:
         text = _text(output)
-        return f"timed out after {timeout_s:g} s" + (f": {text}" if text else "")
+        return describe_timeout(timeout_s, text)
     finally:
         loop.remove_reader(probe.running.pidfd)
         loop.remove_reader(probe.output)

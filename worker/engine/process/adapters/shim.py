@@ -13,7 +13,7 @@ from pathlib import Path
 
 from skep.runtime import quarantine
 from skep.runtime.env import Clock
-from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
+from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.process.adapters import files, programs
 from skep.worker.engine.process.core.environment import SHELL_PATH
 from skep.worker.engine.process.core.launch import Stdio, Tools, has_pid_namespace
@@ -167,14 +167,11 @@ def save_exit(
     if exit_record.exit_code == EXIT_NOT_SET_UP:
         last_error = files.last_line(directory / SHIM_LOG_FILE)
     last_error = last_error or files.last_line(directory / STDERR_FILE)
-    reason = explain_exit(
+    explained = explain_exit(
         exit_record, last_error, is_oom=is_oom, memory_bytes=record.limits.memory_bytes
     )
-    explained = ExitRecord(
-        exit_code=exit_record.exit_code, finished_at_ns=exit_record.finished_at_ns, reason=reason
-    )
     try:
-        if reason == describe_exit(exit_record.exit_code) and (directory / EXIT_FILE).exists():
+        if not explained.reason and (directory / EXIT_FILE).exists():
             files.sync_path(directory / EXIT_FILE)
         else:
             files.write_exit(directory, explained)

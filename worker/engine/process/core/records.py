@@ -17,11 +17,12 @@ stdout.times  log timestamps (see timeline.py)
 
 from __future__ import annotations
 
-from skep.domain.base import Pairs, Struct, TaskId
+from skep.domain.base import Pairs, Struct, TaskId, replace
 from skep.domain.options.templates import TemplateValues
+from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.service import LogPolicy, Resources
-from skep.worker.engine.core import causes
-from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
+from skep.worker.engine.core.causes import build_cause
+from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.core.procstat import parse_stat
 
 RECORD_FORMAT = 1
@@ -46,6 +47,7 @@ STDERR_FILE = "stderr"
 # The largest value of pid_max that the kernel allows (see proc(5)).
 _PID_LIMIT = 1 << 22
 _TIME_LIMIT_NS = (1 << 63) - 1
+_SETPRIV_EXEC_FAILED = "failed to execute"
 
 # Shell exit codes: setup failed, command not executable, and command not found.
 EXIT_NOT_SET_UP = 125
@@ -128,6 +130,7 @@ class ExitRecord(Struct, frozen=True, kw_only=True):
     exit_code: int
     finished_at_ns: int | None = None
     reason: str = ""
+    problem: ProblemCode | None = None
 
 
 def parse_main(text: str) -> MainProcess | None:
@@ -152,19 +155,24 @@ def parse_main(text: str) -> MainProcess | None:
 def parse_exit(text: str) -> ExitRecord | None:
     """Parse the `exit` file. Return None if it is invalid or was truncated by a crash.
 
-    The file is a single line, "1 CODE TIME REASON". TIME is "-" if it is unknown.
+    The file is a single line, "1 CODE TIME PROBLEM REASON". TIME and PROBLEM are "-" if they are
+    unknown. The line may end after TIME.
     """
     if not text.endswith("\n"):
         return None
     mark, _, rest = text[:-1].partition(" ")
     code, _, rest = rest.partition(" ")
-    time, _, reason = rest.partition(" ")
+    time, _, rest = rest.partition(" ")
+    problem, _, reason = rest.partition(" ")
     if mark != FORMAT_MARK or not _is_number(code, 255):
         return None
     if not (time == "-" or _is_number(time, _TIME_LIMIT_NS)):
         return None
     return ExitRecord(
-        exit_code=int(code), finished_at_ns=None if time == "-" else int(time), reason=reason
+        exit_code=int(code),
+        finished_at_ns=None if time == "-" else int(time),
+        reason=reason,
+        problem=next((known for known in ProblemCode if known.value == problem), None),
     )
 
 
@@ -180,22 +188,32 @@ def format_exit(record: ExitRecord) -> str:
     """Format an exit status as the contents of the `exit` file."""
     time = "-" if record.finished_at_ns is None else str(record.finished_at_ns)
     reason = " ".join(record.reason.split())
-    return f"{FORMAT_MARK} {record.exit_code} {time} {reason}".rstrip() + "\n"
+    problem = "-" if record.problem is None else record.problem.value
+    explanation = f" {problem} {reason}" if reason else ""
+    return f"{FORMAT_MARK} {record.exit_code} {time}{explanation}\n"
 
 
 def explain_exit(
     record: ExitRecord, last_error: str, *, is_oom: bool, memory_bytes: int | None
-) -> str:
-    """Return a user-facing reason for a task's exit.
+) -> ExitRecord:
+    """Return an exit status with its explanation, if there is more to say than its code.
 
     `last_error` is the last stderr line of the task or its shim. It is used only if the command
     could not be started.
     """
     if record.reason:
-        return record.reason
+        return record
     if is_oom and record.exit_code == EXIT_KILLED:
-        return f"killed for using {causes.OVER_MEMORY_LIMIT} of {memory_bytes} bytes (OOM)"
+        reason = f"killed for using more memory than its limit of {memory_bytes} bytes (OOM)"
+        return replace(record, reason=reason, problem=ProblemCode.OUT_OF_MEMORY)
     not_started = (EXIT_NOT_SET_UP, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND)
     if record.exit_code in not_started and last_error:
-        return f"exit code {record.exit_code}: {last_error}"
-    return describe_exit(record.exit_code)
+        problem = ProblemCode.NO_PROGRAM if _SETPRIV_EXEC_FAILED in last_error else None
+        return replace(record, reason=last_error, problem=problem)
+    return record
+
+
+def exit_cause(record: ExitRecord, memory_bytes: int | None) -> Cause | None:
+    """Return the cause of an exit, given the task's memory limit."""
+    limit = memory_bytes if record.problem is ProblemCode.OUT_OF_MEMORY else None
+    return record.problem and build_cause(record.problem, limit=limit)

@@ -10,10 +10,14 @@ import pytest
 from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.messages.heartbeats import HeartbeatDatagram, Sender, read_datagram, write_datagram
 from skep.domain.messages.managers import NetproxyProgress
+from skep.domain.messages.netproxy_errors import (
+    port_error,
+)
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import TERMINAL, TaskState
+from skep.explain.conditions import describe_status
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.drain import (
@@ -233,9 +237,9 @@ def test_version_is_applied_everywhere_once_slowest_netproxy_has_it() -> None:
 
 def test_port_error_is_attributed_only_to_its_service() -> None:
     drain = DrainTracker(started=0.0)
-    errors = ("web: port 80: taken", "webshop: port 81: taken")
+    errors = (port_error("web", 80, "taken"), port_error("webshop", 81, "taken"))
     drain.reported(1.0, M1, [replace(progress(N1, 7), errors=errors), progress(N2, 7)])
-    assert drain.errors_about(1.0, "web") == {N1: ("port 80: taken",)}
+    assert drain.errors_about(1.0, "web") == {N1: errors[:1]}
     assert drain.errors_about(1.0, "other") == {}
     # Reports from an unresponsive manager expire.
     assert drain.errors_about(10.0, "web") == {}
@@ -377,7 +381,7 @@ def test_reports_for_one_task_in_a_batch_are_applied_in_order() -> None:
 
 def test_long_messages_are_truncated() -> None:
     new = after_reports(HELD, report(TaskState.FAILED, 6, error="e" * 5000, message="m" * 5000))
-    assert (len(new.status.error), len(new.status.message)) == (TEXT_LIMIT, TEXT_LIMIT)
+    assert (len(new.status.error), len(describe_status(new.status))) == (TEXT_LIMIT, TEXT_LIMIT)
 
 
 def test_statuses_of_a_task_share_one_container_id_object() -> None:

@@ -32,7 +32,7 @@ from skep.domain.messages.session import (
     WorkerMessage,
 )
 from skep.domain.rows.authority import Revocation, identity_id
-from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
+from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState, as_unavailable
 from skep.domain.rows.objects import Registry, Revision, Task, TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -202,7 +202,7 @@ def test_description_without_encryption_attributes_keeps_previous_ones() -> None
         ("network.wireguard-key", "key"),
     )
     unreported = (("network.plane", "not known"),)
-    unsupported = (("network.encryption", "none: why"),)
+    unsupported = as_unavailable("network.encryption", "why")
 
     async def body(setup: Setup) -> None:
         for sent, expected in (

@@ -6,6 +6,12 @@ from collections.abc import Mapping
 
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import NetproxyProgress
+from skep.domain.messages.netproxy_errors import (
+    NetproxyError,
+    all_ports_error,
+    node_error,
+    port_error,
+)
 from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Port, PortMode
@@ -29,7 +35,7 @@ PLAIN = service("s3", "plain")
 
 
 def problems(
-    subject: Service, errors: Mapping[NodeId, tuple[str, ...]], now: float = 1.0
+    subject: Service, errors: Mapping[NodeId, tuple[NetproxyError, ...]], now: float = 1.0
 ) -> tuple[str, ...]:
     """Return a service's problems after netproxies have reported `errors` at time 1.0."""
     tx = Transaction(Database().tables, 1)
@@ -47,21 +53,21 @@ def problems(
 
 
 def test_port_error_on_one_node_is_attributed_to_its_service() -> None:
-    errors = {N1: ("web: port 80: taken",), N2: ()}
+    errors = {N1: (port_error("web", 80, "taken"),), N2: ()}
     assert problems(WEB, errors) == ("n1: port 80: taken",)
     assert problems(PLAIN, errors) == problems(HOSTED, errors) == ()
 
 
 def test_error_for_all_ports_is_attributed_to_each_service_publishing_on_that_node() -> None:
-    errors = {N1: ("published ports: no rules", "encrypted networks: no key"), N2: ()}
+    errors = {N1: (all_ports_error("no rules"), node_error("encrypted networks: no key")), N2: ()}
     assert problems(WEB, errors) == ("n1: no rules",)
     # Host-mode ports are open only on nodes with a task.
     assert problems(HOSTED, errors) == ()
-    assert problems(HOSTED, {N2: ("published ports: no rules",)}) == ("n2: no rules",)
+    assert problems(HOSTED, {N2: (all_ports_error("no rules"),)}) == ("n2: no rules",)
     assert problems(PLAIN, errors) == ()
 
 
 def test_missing_netproxy_is_reported_after_grace_period() -> None:
     assert problems(WEB, {N1: ()}) == ()
-    assert problems(WEB, {N1: ()}, SILENT_GRACE_S + 0.5) == (f"n2: {SILENT}",)
+    assert problems(WEB, {N1: ()}, SILENT_GRACE_S + 0.5) == (f"n2: {SILENT.message}",)
     assert problems(PLAIN, {N1: ()}, SILENT_GRACE_S + 0.5) == ()

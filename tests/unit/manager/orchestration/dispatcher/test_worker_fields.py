@@ -106,11 +106,11 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "state counter start_bound_ns volumes",
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id check_error",
-        SCALAR: "since_ns exit_code pid is_healthy has_image_check memory_kills "
+        SCALAR: "since_ns reason exit_code pid is_healthy has_image_check memory_kills "
         "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness",
         NESTED: "cause",
     },
-    "Cause": {VALIDATED: "code details"},
+    "Cause": {VALIDATED: "code details", DERIVED: "data_node_ids is_data_lost"},
     "ImageResponse": {
         MATCHED: "request_id",
         VALIDATED: "digest",
@@ -140,7 +140,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "ExecWorkerMessage": {NESTED: "header output"},
     "ExecHeader": {MATCHED: "format cluster_id node_id stream_id"},
     "ExecOutput": {
-        RELAYED: "stream data exit_code problem is_partial is_end acknowledged",
+        RELAYED: "stream data exit_code problem is_partial is_end acknowledged is_port_closed",
         NESTED: "usage push",
     },
     "UsageReport": {RELAYED: "wall_ns time_ns cpus", NESTED: "usage"},
@@ -173,7 +173,12 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "PathReport": {NESTED: "failures", VALIDATED: "unlisted"},
     "PathCheck": {NESTED: "results", RELAYED: "problems"},
     "PathResult": {MATCHED: "peer_id", VALIDATED: "port", SCALAR: "transport state is_received"},
-    "NetproxyApplied": {SCALAR: "version", RELAYED: "errors"},
+    "NetproxyApplied": {SCALAR: "version", NESTED: "errors"},
+    "NetproxyError": {
+        BOUNDED: "message service_name",
+        VALIDATED: "port",
+        SCALAR: "scope is_port_held",
+    },
     "Diagnosis": {
         MATCHED: "query_id",
         RELAYED: "node_id plane held_version applied_version problems differences details warnings",

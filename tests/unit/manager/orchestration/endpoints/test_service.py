@@ -23,6 +23,10 @@ from skep.domain.messages.endpoints import (
     ServiceEndpoints,
 )
 from skep.domain.messages.managers import CopyVerdict
+from skep.domain.messages.netproxy_errors import (
+    all_ports_error,
+    port_error,
+)
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Object
 from skep.domain.rows.states import TaskState
@@ -298,7 +302,10 @@ def test_stored_and_logged_netproxy_errors_are_limited(caplog: pytest.LogCapture
         server = EndpointServer(env, FakeStore(), CLUSTER)
         server.start()
         stream, served = open_stream(env, server, "own")
-        errors = (*(f"published ports: {number}" for number in range(5000)), "web: port 80")
+        errors = (
+            *(all_ports_error(str(number)) for number in range(5000)),
+            port_error("web", 80, "taken"),
+        )
         stream.deliver(NetproxyMessage(applied=NetproxyApplied(version=1, errors=errors)))
         await asyncio.sleep(1.0)
         assert [progress.errors for progress in server.progress()] == [(*errors[:3], errors[-1])]
@@ -306,7 +313,7 @@ def test_stored_and_logged_netproxy_errors_are_limited(caplog: pytest.LogCapture
 
     in_simulation(run)
     assert len(caplog.text) < 1000
-    limited = limit_errors(f"web{number}: port 80" for number in range(5000))
+    limited = limit_errors(port_error(f"web{number}", 80, "taken") for number in range(5000))
     assert (len(limited), limited[-1]) == (ERRORS_LIMIT + 1, OVERFLOW)
 
 

@@ -101,7 +101,6 @@ def test_each_node_counts_for_one_filter_and_the_most_frequent_comes_first() -> 
     ("attribute", "fits"),
     [
         ("wireguard by the kernel", True),
-        ("none: no WireGuard", False),
         ("none", False),
         (None, False),
     ],

@@ -55,7 +55,7 @@ def storage_node(name: str, status: str) -> Node:
 
 
 def test_shared_volume_needs_ready_storage_but_does_not_pin_the_task() -> None:
-    nodes = [storage_node("n1", ""), storage_node("n2", "none: gone"), storage_node("n3", "ready")]
+    nodes = [storage_node("n1", ""), storage_node("n2", "none"), storage_node("n3", "ready")]
     spec = spec_of(volume_mount(driver="shared")).task
     [node_id] = support.schedule(support.waiting("t1"), nodes, [], spec).values()
     assert node_id == "n3"

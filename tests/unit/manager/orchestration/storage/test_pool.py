@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import pytest
 
 from skep.domain.base import SECOND_NS, NodeId, replace
-from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.nodes import Node, NodeState, as_unavailable
 from skep.domain.rows.pool import LostBrick, StoragePool, StorageReport, format_report, parse_report
 from skep.manager.orchestration.storage.core import pool as rules
 from tests.unit.manager.build import storage_node
@@ -152,7 +152,7 @@ def test_pool_problems_and_roles() -> None:
 
 def test_nodes_that_cannot_use_the_pool_report_the_reason() -> None:
     unsupported = storage_node("n5")
-    attributes = (("storage.shared", "none: GlusterFS isn't installed"),)
+    attributes = as_unavailable("storage.shared", "GlusterFS isn't installed")
     unsupported = replace(
         unsupported, description=replace(unsupported.description, attributes=attributes)
     )

@@ -290,7 +290,7 @@ def test_request_never_runs_with_unresolved_images() -> None:
             return await update(function)
 
         cast(Any, setup.store).update = evict_first
-        with pytest.raises(CallError, match="try again"):
+        with pytest.raises(CallError, match="request ID has expired"):
             await setup.deploy(web(image_digest="sha256:chosen"), request_id="r")
 
     with_setup(body)

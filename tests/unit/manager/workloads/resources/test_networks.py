@@ -13,6 +13,7 @@ from skep.domain.messages.control import (
     DeployStackResponse,
     RollbackServiceRequest,
 )
+from skep.domain.rows.nodes import as_unavailable
 from skep.domain.rows.objects import Attachment, Network, Service
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, ServiceSpec, StackSpec
@@ -105,6 +106,8 @@ def test_encryption_requires_a_node_that_supports_it(
     for number, report in enumerate(reports):
         base = node(f"n{number}")
         attributes = {} if report is None else {"network.encryption": report}
+        if report is not None and report.startswith("none: "):
+            attributes = dict(as_unavailable("network.encryption", report.removeprefix("none: ")))
         described = replace(base.description, attributes=pairs(attributes))
         host = replace(base, description=described)
         store.transact(lambda tx, row=host: tx.create(row))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.errors import CallError, Code, Rejected, Retryable
-from skep.manager.api.dockerapi.core.errors import error_status
+from skep.manager.api.dockerapi.core.errors import OutOfSequence, error_status
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from skep.manager.api.dockerapi.core.errors import error_status
         (CallError(Code.PERMISSION_DENIED, "no"), 403, "no"),
         (CallError(Code.UNAVAILABLE, "no leader"), 503, "no leader"),
         (CallError(Code.ABORTED, "it changed"), 500, "update out of sequence: it changed"),
-        (CallError(Code.ABORTED, "update out of sequence"), 500, "update out of sequence"),
+        (OutOfSequence(), 500, "update out of sequence"),
         (Rejected("bad"), 400, "bad"),
         (Retryable("busy"), 503, "busy"),
         (

@@ -32,14 +32,16 @@ ARCHITECTURE = (
     ],
 )
 def test_latest_matching_line_is_quoted_with_explanation(line: str, meaning: str) -> None:
-    assert explain_output(["exec format error", line, "bye"], RECORD) == f"{line} ({meaning})"
+    explanation = explain_output(["exec format error", line, "bye"], RECORD)
+    assert explanation is not None
+    assert explanation.text == f"{line} ({meaning})"
 
 
 def test_unrelated_lines_give_no_explanation() -> None:
-    assert explain_output([], RECORD) == ""
-    assert explain_output(["ValueError: no DATABASE_URL", "forked 3 workers"], RECORD) == ""
+    assert explain_output([], RECORD) is None
+    assert explain_output(["ValueError: no DATABASE_URL", "forked 3 workers"], RECORD) is None
 
 
 def test_fork_failure_is_not_explained_without_pids_limit() -> None:
     line = "sh: can't fork: Resource temporarily unavailable"
-    assert explain_output([line], replace(RECORD, pids=None)) == ""
+    assert explain_output([line], replace(RECORD, pids=None)) is None

@@ -194,7 +194,8 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
 )
 def test_podman_errors_are_translated(message: str, expected: str) -> None:
     error = translate_error(ApiError(500, message), "failed to create container")
-    assert (type(error), str(error)) == (Rejected, expected)
+    assert isinstance(error, Rejected)
+    assert str(error) == expected
 
 
 def test_name_conflict_is_recognized_by_message() -> None:

@@ -10,17 +10,18 @@ from skep.domain.base import SECOND_NS, Pairs, TaskId, pairs, replace
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Node, share_engine
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected, Retryable
+from skep.worker.engine.core.causes import Explanation
 from skep.worker.engine.docker.core.description import build_attributes, unavailable_attributes
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.image import merge_health_checks
 from skep.worker.engine.docker.core.records import ContainerRecord
 from skep.worker.engine.docker.core.state import (
-    describe_external_signal,
+    explain_external_signal,
     parse_exit,
     parse_started,
     removed_exit,
 )
-from skep.worker.engine.protocol import Exit, Started
+from skep.worker.engine.protocol import Started
 from tests.unit.manager.build import node
 
 RECORD = ContainerRecord(format=1, task_id=TaskId("t1"), name="web.1.t1", memory_bytes=64)
@@ -32,8 +33,8 @@ NOW = 99
     ("state", "cause", "reason"),
     [
         ({"ExitCode": 0}, "", ""),
-        ({"ExitCode": 3}, "", "exit code 3"),
-        ({"ExitCode": 137}, "", "killed by signal 9 (SIGKILL)"),
+        ({"ExitCode": 3}, "", ""),
+        ({"ExitCode": 137}, "", ""),
         ({"ExitCode": 137}, "why", "why"),
         (
             {"ExitCode": 137, "OOMKilled": True},
@@ -46,16 +47,15 @@ NOW = 99
             "out of memory: its limit is 64 bytes; one of its processes was killed (OOM)",
         ),
         ({"ExitCode": 127, "Error": "no go"}, "", "no go"),
-        ({"ExitCode": 3, "Error": "container ed00: container is running"}, "", "exit code 3"),
+        ({"ExitCode": 3, "Error": "container ed00: container is running"}, "", ""),
     ],
 )
 def test_exit_reasons(state: dict[str, Any], cause: str, reason: str) -> None:
-    code = state["ExitCode"]
-    assert parse_exit(state, RECORD, NOW, cause) == Exit(
-        exit_code=code, finished_at_ns=NOW, reason=reason
-    )
+    known = Explanation(cause) if cause else None
+    exit_ = parse_exit(state, RECORD, NOW, known)
+    assert (exit_.exit_code, exit_.finished_at_ns, exit_.reason) == (state["ExitCode"], NOW, reason)
     with_time = {**state, "FinishedAt": "1970-01-01T00:00:01Z"}
-    assert parse_exit(with_time, RECORD, NOW, cause).finished_at_ns == SECOND_NS
+    assert parse_exit(with_time, RECORD, NOW, known).finished_at_ns == SECOND_NS
 
 
 def test_started_state_is_parsed() -> None:
@@ -67,9 +67,9 @@ def test_started_state_is_parsed() -> None:
 
 def test_externally_caused_exits() -> None:
     assert removed_exit(NOW).exit_code == 137
-    assert describe_external_signal("15").startswith("the Docker engine sent SIGTERM")
-    assert describe_external_signal("TERM").startswith("the Docker engine sent TERM")
-    assert describe_external_signal("").startswith("the Docker engine sent a signal")
+    assert explain_external_signal("15").text.startswith("the Docker engine sent SIGTERM")
+    assert explain_external_signal("TERM").text.startswith("the Docker engine sent TERM")
+    assert explain_external_signal("").text.startswith("the Docker engine sent a signal")
 
 
 CREATE = "failed to create shim task: OCI runtime create failed: runc create failed: "
@@ -177,7 +177,7 @@ INIT = "error during container init: "
 )
 def test_errors(status: int, message: str, expected: str, kind: type[Exception]) -> None:
     error = translate_error(ApiError(status, message), "doing")
-    assert type(error) is kind
+    assert isinstance(error, kind)
     assert str(error).startswith(expected)
 
 

@@ -16,6 +16,7 @@ from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Rejected
+from skep.worker.engine.core.exits import describe_exit
 from skep.worker.engine.process.adapters import proc, shim
 from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.protocol import ExistingState
@@ -59,7 +60,7 @@ def test_exit_codes(tmp_path: Path, line: str, code: int, reason: str) -> None:
     async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", line)
         exit_ = await harness.engine.wait(T1)
-        assert (exit_.exit_code, exit_.reason) == (code, reason)
+        assert (exit_.exit_code, exit_.reason, describe_exit(exit_.exit_code)) == (code, "", reason)
         assert exit_ == await harness.engine.wait(T1)
 
     run_with_harness(tmp_path, body)
@@ -201,7 +202,7 @@ def test_task_that_exited_while_engine_was_down_is_adopted(tmp_path: Path) -> No
         [existing] = await harness.engine.existing()
         assert existing.state is ExistingState.ENDED
         assert existing.exit is not None
-        assert (existing.exit.exit_code, existing.exit.reason) == (7, "exit code 7")
+        assert (existing.exit.exit_code, existing.exit.reason) == (7, "")
 
     run_with_harness(tmp_path, body)
 
@@ -249,7 +250,8 @@ def test_shim_survives_terminal_signals(tmp_path: Path) -> None:
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
             os.kill(harness.main("t1").shim_pid, number)
         await harness.engine.stop(T1)
-        assert (await harness.engine.wait(T1)).reason == "killed by signal 15 (SIGTERM)"
+        exit_ = await harness.engine.wait(T1)
+        assert (exit_.exit_code, exit_.reason) == (143, "")
 
     run_with_harness(tmp_path, body)
 

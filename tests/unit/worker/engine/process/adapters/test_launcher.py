@@ -275,7 +275,7 @@ def test_exit_code_is_reported_on_full_disk(tmp_path: Path, launcher: Launcher) 
         (harness.root / "t1/exit").symlink_to("/dev/full")
         full.touch()
         exit_ = await harness.engine.wait(T1)
-        assert (exit_.exit_code, exit_.reason) == (6, "exit code 6")
+        assert (exit_.exit_code, exit_.reason) == (6, "")
 
     run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 

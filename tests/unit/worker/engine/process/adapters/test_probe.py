@@ -88,8 +88,7 @@ def test_probe_output_is_bounded_and_does_not_block(tmp_path: Path) -> None:
         await start_sleep_task(harness)
         output = await harness.engine.probe(T1, check("CMD", "yes", timeout_s=0.2))
         assert isinstance(output, str)
-        assert output.startswith("timed out after 0.2 s: y\ny\n")
-        assert len(output) < 500
+        assert output == "timed out after 0.2 s: y"
         # After the probe closes its output, the engine must wait without spinning.
         line = "exec >&- 2>&-; sleep 0.2"
         with measured() as effort:

@@ -6,6 +6,7 @@ import pytest
 
 from skep.domain.base import TaskId, decoder, encode, replace
 from skep.domain.options.templates import TemplateValues
+from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.service import LogPolicy, Resources
 from skep.worker.engine.core.exits import describe_exit
 from skep.worker.engine.core.procstat import Stat, parse_stat
@@ -74,7 +75,14 @@ def test_incomplete_main_file_is_none() -> None:
     ("record", "text"),
     [
         (ExitRecord(exit_code=0), "1 0 -\n"),
-        (ExitRecord(exit_code=137, finished_at_ns=12, reason="its\nshim "), "1 137 12 its shim\n"),
+        (
+            ExitRecord(exit_code=137, finished_at_ns=12, reason="its\nshim "),
+            "1 137 12 - its shim\n",
+        ),
+        (
+            ExitRecord(exit_code=137, reason="OOM", problem=ProblemCode.OUT_OF_MEMORY),
+            "1 137 - out_of_memory OOM\n",
+        ),
     ],
 )
 def test_exit_record_round_trip(record: ExitRecord, text: str) -> None:
@@ -108,13 +116,13 @@ def test_exit_descriptions(code: int, expected: str) -> None:
     [
         (ExitRecord(exit_code=137, reason="node restarted"), True, "node restarted"),
         (ExitRecord(exit_code=137), True, OOM),
-        (ExitRecord(exit_code=1), True, "exit code 1"),
-        (ExitRecord(exit_code=127), False, "exit code 127: said"),
-        (ExitRecord(exit_code=1), False, "exit code 1"),
+        (ExitRecord(exit_code=1), True, ""),
+        (ExitRecord(exit_code=127), False, "said"),
+        (ExitRecord(exit_code=1), False, ""),
     ],
 )
 def test_exit_explanations(record: ExitRecord, is_oom: bool, reason: str) -> None:
-    assert explain_exit(record, "said", is_oom=is_oom, memory_bytes=9) == reason
+    assert explain_exit(record, "said", is_oom=is_oom, memory_bytes=9).reason == reason
 
 
 def test_task_record_round_trip() -> None:
