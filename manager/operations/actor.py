@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 
 # The pause before a job is attempted again.
 JOB_RETRY_S = 1.0
+# The time between two steps of an operation while it keeps services down.
+URGENT_RECHECK_S = 0.2
 # Each report of a job's progress is a write to the database.
 PROGRESS_NS = 2 * SECOND_NS
 # The other keys are operation IDs.
@@ -83,8 +85,10 @@ class OperationController(Reconciler):
             return
         services = (claim for claim in operation.claims if claim.resource is ClaimResource.SERVICE)
         self._services[operation_id] = {claim.key for claim in services}
-        self.requeue_after(key, get_driver(operation.kind).recheck_s)
-        self._reconcile_job(operation_id)
+        step = self._open_step(Transaction(self.store.tables, self.store.wall_ns), operation_id)
+        driver = get_driver(operation.kind)
+        self.requeue_after(key, URGENT_RECHECK_S if driver.is_urgent(step) else driver.recheck_s)
+        self._reconcile_job(step)
 
     async def stopped(self) -> None:
         """Cancel all jobs. The next leader starts them again."""
@@ -116,8 +120,8 @@ class OperationController(Reconciler):
             step.write(done_bytes=running.job.done_bytes, total_bytes=running.job.total_bytes)
         transitions.advance(step)
 
-    def _reconcile_job(self, operation_id: str) -> None:
-        step = self._open_step(Transaction(self.store.tables, self.store.wall_ns), operation_id)
+    def _reconcile_job(self, step: Step[Any]) -> None:
+        operation_id = step.id
         key, running = transitions.find_job(step), self._jobs.get(operation_id)
         attempt = 0
         if running is not None and running.key == key:

@@ -86,3 +86,5 @@ class Driver(Generic[S]):
     """The longest time between two calls of `advance`. Changes to its row, its claimed services
     and their tasks cause a call at once.
     """
+    is_urgent: Callable[[Step[S]], bool] = lambda step: False
+    """Whether services are down until a later step, which is then attempted more often."""
