@@ -26,6 +26,14 @@ def load_driver(kind: OperationKind) -> Driver[Any] | None:
             from skep.manager.operations.backups.driver import BACKUP
 
             return BACKUP
+        case OperationKind.RESTORE | OperationKind.VERIFICATION:
+            from skep.manager.operations.restores.driver import RESTORE
+
+            return RESTORE
+        case OperationKind.RECOVERY:
+            from skep.manager.operations.recovery.driver import RECOVERY
+
+            return RECOVERY
     return None
 
 

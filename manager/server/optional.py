@@ -11,8 +11,6 @@ from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.rebalance import Rebalance
-from skep.domain.rows.recovery import Recovery, RecoveryPhase
-from skep.domain.rows.restores import Restore
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.reconciler.on_demand import RowFilters, when_row_exists
@@ -46,14 +44,8 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
         defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
         defer("rebalance", _create_rebalancer, {Rebalance: bool}),
-        defer("restores", _create_restorer, {Restore: lambda restore: not restore.is_finished}),
-        defer("recovery", _create_recovery_driver, {Recovery: _is_recovering}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
     ]
-
-
-def _is_recovering(recovery: Recovery) -> bool:
-    return recovery.phase is not RecoveryPhase.COMPLETE or bool(recovery.node_labels)
 
 
 def _create_relay_selector(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
@@ -105,18 +97,6 @@ def _create_rebalancer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
         return None if dispatcher is None else dispatcher.silent_ns(task)
 
     return Rebalancer(execs.env, keys, execs.store, term, silent_ns)
-
-
-def _create_restorer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.operations.restores.actor import RestoreReconciler
-
-    return RestoreReconciler(execs.env, keys, execs.store, term, execs)
-
-
-def _create_recovery_driver(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.operations.recovery.actor import RecoveryDriver
-
-    return RecoveryDriver(execs, keys, term)
 
 
 def _create_backup_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

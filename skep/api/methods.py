@@ -62,7 +62,6 @@ from skep.domain.rows import (
     stacks,
     users,
 )
-from skep.domain.rows.restores import Restore
 
 
 class Streamed(enum.Flag):
@@ -159,11 +158,9 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ListImages": Method(images.ListImagesRequest, images.ListImagesResponse),
         "GetVolume": Method(control.GetRequest, files.VolumeView),
         "ListVolumes": Method(files.ListVolumesRequest, files.ListVolumesResponse),
-        "RestoreBackup": Method(restores.RestoreBackupRequest, Restore),
-        "CancelRestore": Method(restores.CancelRestoreRequest, Restore),
-        "ListRestores": Method(restores.ListRestoresRequest, restores.ListRestoresResponse),
+        "RestoreBackup": Method(restores.RestoreBackupRequest, operations.Operation),
         "PlanRecovery": Method(control.GetRequest, restores.RecoveryPlan),
-        "RecoverService": Method(restores.RecoverServiceRequest, Restore),
+        "RecoverService": Method(restores.RecoverServiceRequest, operations.Operation),
         "CreateVolume": Method(files.CreateVolumeRequest, files.VolumeView),
         "RemoveVolume": Method(control.RemoveRequest, control.RemoveResponse),
         "ListOperations": Method(
@@ -197,9 +194,8 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
             backup_policy.GetBackupSettingsRequest, backup_policy.RecoveryKeyView
         ),
         "GetUnlockKey": Method(autolock.GetUnlockKeyRequest, autolock.UnlockKeyView),
-        "GetRecovery": Method(recovery.GetRecoveryRequest, recovery.RecoveryView),
-        "ContinueRecovery": Method(recovery.ContinueRecoveryRequest, recovery.RecoveryView),
-        "ResumeCluster": Method(recovery.ResumeClusterRequest, recovery.RecoveryView),
+        "ContinueRecovery": Method(recovery.ContinueRecoveryRequest, operations.Operation),
+        "ResumeCluster": Method(recovery.ResumeClusterRequest, recovery.ResumeClusterResponse),
         "UpdateCluster": Method(control.UpdateClusterRequest, objects.Cluster),
         "SetAutolock": Method(autolock.SetAutolockRequest, autolock.SetAutolockResponse),
         "GetHistory": Method(history.GetHistoryRequest, history.GetHistoryResponse),

@@ -1,36 +1,19 @@
-"""Operations that restore and verify scheduled backups, and recover services."""
+"""Client for restoring and verifying scheduled backups, and for recovering services."""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable
-
 from skep.client.calls import ResourceClient
-from skep.client.errors import (
-    FailedPrecondition,
-    NotConverged,
-    NotFound,
-    OutcomeUnknown,
-    Unavailable,
-)
 from skep.domain.messages.restores import (
-    CancelRestoreRequest,
-    ListRestoresRequest,
-    ListRestoresResponse,
     RecoverServiceRequest,
     RecoveryChoice,
     RecoveryPlan,
     RestoreBackupRequest,
 )
-from skep.domain.rows.restores import Restore
-
-POLL_S = 0.25
-# How long waiting continues without a leader. Elections take about a second.
-OUTAGE_LIMIT_S = 60.0
+from skep.domain.rows.operations import Operation
 
 
 class Restores(ResourceClient):
-    """Operations on restores. The leader runs them, so they continue without the client."""
+    """Starts restores and verifications. `Operations` lists, follows and cancels them."""
 
     async def start(  # noqa: PLR0913 - the options are keyword-only
         self,
@@ -44,7 +27,7 @@ class Restores(ResourceClient):
         node: str = "",
         ignore_budget: bool = False,
         dry_run: bool = False,
-    ) -> Restore:
+    ) -> Operation:
         """Start restoring a backup. By default, the latest backup replaces the volume's data.
 
         Args:
@@ -59,12 +42,13 @@ class Restores(ResourceClient):
             dry_run: Validate the request without starting the restore.
 
         Returns:
-            The restore, with the selected backup and the services that it stops. See `wait`.
+            The operation. Its `restore` has the selected backup and the services that it stops.
 
         Raises:
             NotFound: No backup matches.
             PermissionDenied: The stack does not offer the volume to the preview.
-            FailedPrecondition: The backup is unusable, the volume is busy, or no node is eligible.
+            FailedPrecondition: The backup is unusable, the volume is already being restored, its
+                services may not be stopped now, or no node is eligible.
         """
         request = RestoreBackupRequest(
             request_id=self._caller.ids.new_id(),
@@ -78,7 +62,7 @@ class Restores(ResourceClient):
             ignore_budget=ignore_budget,
             dry_run=dry_run,
         )
-        return await self._caller.call("RestoreBackup", request, Restore)
+        return await self._caller.call("RestoreBackup", request, Operation)
 
     async def verify(  # noqa: PLR0913 - the options are keyword-only
         self,
@@ -89,7 +73,7 @@ class Restores(ResourceClient):
         at_ns: int | None = None,
         slot: int | None = None,
         node: str = "",
-    ) -> Restore:
+    ) -> Operation:
         """Start restoring a backup into a scratch volume, and checking it in an isolated task.
 
         Args:
@@ -101,7 +85,7 @@ class Restores(ResourceClient):
             node: Name or ID of the node that runs the check.
 
         Returns:
-            The verification. See `wait`.
+            The verification. See `Operations.wait`.
 
         Raises:
             NotFound: No backup matches.
@@ -118,7 +102,7 @@ class Restores(ResourceClient):
             check=check,
             node=node,
         )
-        return await self._caller.call("RestoreBackup", request, Restore)
+        return await self._caller.call("RestoreBackup", request, Operation)
 
     async def plan_recovery(self, service: str) -> RecoveryPlan:
         """List the ways to recover a service whose data is lost or on a node that is down.
@@ -135,7 +119,7 @@ class Restores(ResourceClient):
         """
         return await self._get("PlanRecovery", service, RecoveryPlan, allow_stale=False)
 
-    async def recover(self, service: str, choice: RecoveryChoice, *, node: str = "") -> Restore:
+    async def recover(self, service: str, choice: RecoveryChoice, *, node: str = "") -> Operation:
         """Start recovering a service on another node. The old node's files are retained.
 
         Args:
@@ -144,7 +128,7 @@ class Restores(ResourceClient):
             node: Name or ID of the node that receives the data.
 
         Returns:
-            The restore. See `wait`.
+            The restore. See `Operations.wait`.
 
         Raises:
             FailedPrecondition: The choice no longer applies, or no node is eligible.
@@ -156,92 +140,4 @@ class Restores(ResourceClient):
             empty=choice.empty,
             node=node,
         )
-        return await self._caller.call("RecoverService", request, Restore)
-
-    async def cancel(self, ref: str, *, force: bool = False) -> Restore:
-        """Cancel a restore. The leader puts the previous data back and restarts the services.
-
-        Args:
-            ref: ID or unique ID prefix of the restore.
-            force: If the restore is already reverting, stop waiting for its node. The volume may
-                then be unusable until it is restored again.
-
-        Returns:
-            The restore, which may still be reverting.
-
-        Raises:
-            NotFound: The restore does not exist.
-            FailedPrecondition: The restore has already succeeded or failed.
-        """
-        request = CancelRestoreRequest(request_id=self._caller.ids.new_id(), ref=ref, force=force)
-        return await self._caller.call("CancelRestore", request, Restore)
-
-    async def get(self, ref: str) -> Restore:
-        """Get a restore.
-
-        Args:
-            ref: ID or unique ID prefix of the restore.
-
-        Returns:
-            The restore.
-
-        Raises:
-            NotFound: No retained restore matches, or several do.
-        """
-        request = ListRestoresRequest(ref=ref)
-        response = await self._caller.call("ListRestores", request, ListRestoresResponse)
-        if len(response.restores) != 1:
-            raise NotFound(f"restore {ref!r} not found, or the ID prefix is ambiguous")
-        return response.restores[0]
-
-    async def list(self) -> tuple[Restore, ...]:
-        """List the active and recent restores and verifications in the caller's stacks.
-
-        Returns:
-            The restores, oldest first.
-
-        Raises:
-            Unavailable: No manager responded in time.
-        """
-        request = ListRestoresRequest()
-        return (await self._caller.call("ListRestores", request, ListRestoresResponse)).restores
-
-    async def wait(
-        self,
-        ref: str,
-        *,
-        timeout_s: float | None = None,
-        progress: Callable[[Restore], object] | None = None,
-    ) -> Restore:
-        """Wait until a restore has succeeded.
-
-        Args:
-            ref: ID or unique ID prefix of the restore.
-            timeout_s: Maximum time to wait, in seconds. The restore continues after a timeout.
-            progress: Called with the restore whenever it has changed.
-
-        Returns:
-            The completed restore.
-
-        Raises:
-            FailedPrecondition: The restore failed or was canceled.
-            NotConverged: The timeout expired.
-        """
-        clock, version = self._caller.clock, 0
-        started_at = seen_at = clock.now()
-        while timeout_s is None or clock.now() - started_at <= timeout_s:
-            try:
-                restore = await self.get(ref)
-            except (Unavailable, OutcomeUnknown):
-                if clock.now() - seen_at > OUTAGE_LIMIT_S:
-                    raise
-                continue
-            is_changed, version, seen_at = restore.version != version, restore.version, clock.now()
-            if progress and is_changed and inspect.isawaitable(result := progress(restore)):
-                await result
-            if restore.is_finished and restore.error:
-                raise FailedPrecondition(restore.error)
-            if restore.is_finished:
-                return restore
-            await clock.sleep(POLL_S)
-        raise NotConverged(f"restore {ref} has not finished within {timeout_s:g} s")
+        return await self._caller.call("RecoverService", request, Operation)

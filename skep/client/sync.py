@@ -249,16 +249,12 @@ class Jobs(Blocking[jobs.Jobs]):
 
 
 class Restores(Blocking[restores.Restores]):
-    """Operations on restores. The leader runs them, so they continue without the client."""
+    """Starts restores and verifications. `Operations` lists, follows and cancels them."""
 
     start = blocking(restores.Restores.start)
     verify = blocking(restores.Restores.verify)
     plan_recovery = blocking(restores.Restores.plan_recovery)
     recover = blocking(restores.Restores.recover)
-    cancel = blocking(restores.Restores.cancel)
-    get = blocking(restores.Restores.get)
-    list = blocking(restores.Restores.list)
-    wait = blocking(restores.Restores.wait, callback="progress")
 
 
 class Runs(Blocking[runs.Runs]):
@@ -501,7 +497,6 @@ class Autolock(Blocking[autolock.Autolock]):
 class Recovery(Blocking[recovery.Recovery]):
     """Operations on a cluster that was created with `skep init --restore`."""
 
-    status = blocking(recovery.Recovery.status)
     retry = blocking(recovery.Recovery.retry)
     resume = blocking(recovery.Recovery.resume)
 

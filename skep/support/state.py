@@ -29,7 +29,6 @@ _READS: dict[str, tuple[str, dict[str, Any]]] = {
     "backup-policy": ("Control/GetBackupPolicy", {}),
     "backup-destinations": ("Control/ListBackupDestinations", {}),
     "notifications": ("Control/GetNotifications", {}),
-    "restores": ("Control/ListRestores", {}),
     "storage": ("Control/GetStorage", {}),
     "images": ("Control/ListImages", {}),
     "configs": ("Control/ListConfigs", {}),

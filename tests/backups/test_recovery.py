@@ -147,7 +147,9 @@ def test_recovery_survives_the_client_and_the_leader(lost: LostCluster, new: Loc
     assert started.returncode == 0, started.stderr
     assert "skipping the backup of" in started.stderr
     assert "skep cluster resume" in started.stdout
-    eventually(new.sdk.restores.list, WITHIN_S)
+    eventually(
+        lambda: any(row.restore for row in new.sdk.operations.list(include_finished=True)), WITHIN_S
+    )
     new.kill("m1")
     new.start("m1")
     eventually(new.has_leader, WITHIN_S)

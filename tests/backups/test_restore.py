@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from skep.domain.rows.restores import RestorePhase
+from skep.domain.rows.operations import (
+    OperationPhase,
+)
 from tests.backups.conftest import MakeCluster
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import S3Server
@@ -71,9 +73,9 @@ class Shop:
     def task(self, service: str) -> dict[str, Any]:
         return eventually(lambda: self.cluster.running(f"{self.name}_{service}"), WITHIN_S)[0]
 
-    def start_restore(self, phase: RestorePhase) -> str:
+    def start_restore(self, phase: OperationPhase) -> str:
         restore_id = self.skep("backup", "restore", self.volume, "-yd").strip()
-        eventually(lambda: self.cluster.sdk.restores.get(restore_id).phase is phase, WITHIN_S)
+        eventually(lambda: self.cluster.sdk.operations.get(restore_id).phase is phase, WITHIN_S)
         return restore_id
 
     def kill_node(self) -> str:
@@ -99,7 +101,9 @@ def shop(cluster: LocalCluster, s3: S3Server, tmp_path: Path) -> Shop:
 def test_restore_in_place_by_time(shop: Shop, options: dict[str, Any]) -> None:
     shop.deploy(**options)
     shop.save("first")
-    first = shop.cluster.sdk.restores.start(shop.volume, dry_run=True).parts[0]
+    plan = shop.cluster.sdk.restores.start(shop.volume, dry_run=True).restore
+    assert plan is not None
+    first = plan.parts[0]
     shop.save("second")
     shop.shell("touch /srv/data/later")
     web = shop.task("web")["id"]
@@ -151,11 +155,11 @@ def test_faults_and_cancellation(make_cluster: MakeCluster, s3: S3Server, tmp_pa
     shop.deploy()
     shop.save("slow")
     victims = cluster.leader(), shop.task("db")["node"]
-    restore_id = shop.start_restore(RestorePhase.STARTING)
+    restore_id = shop.start_restore(OperationPhase.STARTING)
     cluster.kill(*victims)
     cluster.start(*victims)
     eventually(cluster.has_leader, WITHIN_S)
-    shop.skep("backup", "cancel", restore_id)
+    shop.skep("operation", "cancel", restore_id)
     assert shop.read() == "current"
 
     shop.save("saved")
@@ -163,7 +167,7 @@ def test_faults_and_cancellation(make_cluster: MakeCluster, s3: S3Server, tmp_pa
     restore_id = cluster.sdk.restores.start(shop.volume).id
     cluster.kill(*victims)
     cluster.start(*victims)
-    cluster.sdk.restores.wait(restore_id, timeout_s=WITHIN_S)
+    cluster.sdk.operations.wait(restore_id, timeout_s=WITHIN_S)
     assert shop.read() == "saved"
 
 

@@ -97,15 +97,13 @@ def _load_restores() -> Sequence[Handler]:
     from skep.manager.operations.restores import reads
     from skep.manager.operations.restores.core import recovery, requests
 
-    writes = requests.restore_backup, requests.cancel_restore, recovery.recover_service
-    return *writes, reads.list_restores, reads.plan_recovery
+    return requests.restore_backup, recovery.recover_service, reads.plan_recovery
 
 
 def _load_recovery() -> Sequence[Handler]:
-    from skep.manager.operations.recovery import reads
     from skep.manager.operations.recovery.core import api
 
-    return api.continue_recovery, api.resume_cluster, reads.get_recovery
+    return api.continue_recovery, api.resume_cluster
 
 
 def _load_notifications() -> Sequence[Handler]:
@@ -146,12 +144,8 @@ FEATURES: Mapping[str, FeatureMethod] = {
         reads="ListBackupDestinations",
         calls="SetBackupDestination GetBackupUsage",
     ),
-    **_declare(
-        _load_restores,
-        writes="RestoreBackup CancelRestore RecoverService",
-        reads="ListRestores PlanRecovery",
-    ),
-    **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster", reads="GetRecovery"),
+    **_declare(_load_restores, writes="RestoreBackup RecoverService", reads="PlanRecovery"),
+    **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(
         _load_notifications,
         writes="RemoveChannel",

@@ -10,7 +10,8 @@ from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.objects import Revision, Task, revision_id
-from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
+from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
@@ -19,8 +20,8 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.access import repository_for_worker
 from skep.manager.operations.backups.jobs import run_job
+from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
-from skep.manager.operations.restores.core.outcomes import TEXT_LIMIT
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.steps import JobResult
 from skep.manager.workloads.resources.core.find import find
@@ -33,21 +34,22 @@ if TYPE_CHECKING:
 CHECK_LIMIT_S = 6 * 3600.0
 
 _ACTIONS = {
-    RestorePhase.STAGING: BackupAction.STAGE,
-    RestorePhase.SWAPPING: BackupAction.SWAP,
-    RestorePhase.LOADING: BackupAction.LOAD_DUMP,
-    RestorePhase.COMMITTING: BackupAction.COMMIT,
-    RestorePhase.REVERTING: BackupAction.REVERT,
+    OperationPhase.STAGING: BackupAction.STAGE,
+    OperationPhase.SWAPPING: BackupAction.SWAP,
+    OperationPhase.LOADING: BackupAction.LOAD_DUMP,
+    OperationPhase.COMMITTING: BackupAction.COMMIT,
+    OperationPhase.REVERTING: BackupAction.REVERT,
 }
 
 
-async def run_current_job(execs: ExecProxy, restore: Restore) -> JobResult:
+async def run_current_job(execs: ExecProxy, operation: Operation, restore: Restore) -> JobResult:
     """Run the job of a restore's current phase and part."""
-    assert restore.node_id is not None, restore.id
+    assert restore.node_id is not None, operation.id
     try:
-        if restore.phase is RestorePhase.CHECKING:
+        if operation.phase is OperationPhase.CHECKING:
             return await _run_check(execs, restore)
-        result = await run_job(execs, restore.node_id, _build_job(execs.store.tables, restore))
+        job = _build_job(execs.store.tables, operation, restore)
+        result = await run_job(execs, restore.node_id, job)
     except CallError as error:
         return JobResult(
             error=error.message or "the job failed",
@@ -55,21 +57,21 @@ async def run_current_job(execs: ExecProxy, restore: Restore) -> JobResult:
             is_corrupt=error.details.get("failure") == Failure.DAMAGED.value,
         )
     path = result.kept_path
-    return JobResult(output=path and f"the node's earlier files were moved to {path}\n")
+    return JobResult(warning=path and f"the node's earlier files were moved to {path}")
 
 
-def _build_job(view: View, restore: Restore) -> BackupJob:
-    part, action = restore.parts[restore.part_index], _ACTIONS[restore.phase]
+def _build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
+    part, action = restore.parts[restore.part_index], _ACTIONS[operation.phase]
     volume = get_volume(view, part)
     is_new_copy = restore.target in (RestoreTarget.LOST, RestoreTarget.NEW)
     job = BackupJob(
         action=action,
-        operation_id=restore.id,
+        operation_id=operation.id,
         volume=volume.name,
         driver=volume.driver,
         driver_options=volume.driver_options,
         engine=part.engine,
-        is_confined=is_limited(act_for(Transaction(view, 0), restore.author)),
+        is_confined=is_limited(act_for(Transaction(view, 0), operation.author)),
         keep_previous=is_new_copy or bool(restore.unconfirmed),
     )
     if action is (BackupAction.LOAD_DUMP if part.is_dump else BackupAction.STAGE):

@@ -66,15 +66,14 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
         (READERS, SMALL, "ListOperations GetOperation"),
         (DEPLOYERS, SMALL, "CancelOperation"),
-        (READERS, SMALL, "ListRestores"),
-        (DEPLOYERS, SMALL, "RestoreBackup CancelRestore PlanRecovery RecoverService"),
+        (DEPLOYERS, SMALL, "RestoreBackup PlanRecovery RecoverService"),
         # A plan includes the stack's configs and secrets.
         (DEPLOYERS, BATCH, "PlanStack"),
         (
             ADMINS,
             BATCH,
             "SetBackupPolicy GetBackupPolicy GetRecoveryKey "
-            "GetRecovery ContinueRecovery ResumeCluster "
+            "ContinueRecovery ResumeCluster "
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes RemoveOldCopy PlanDrain "
             "PlanReboot RebootNodes "

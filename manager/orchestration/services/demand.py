@@ -7,8 +7,7 @@ with their operation and survive a leader change.
 from __future__ import annotations
 
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.operations import Operation
-from skep.domain.rows.restores import Restore, RestorePhase
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.stacks import Stack
 from skep.manager.database.store.core.tables import View
 
@@ -20,8 +19,10 @@ def find_demand(view: View, service: Service) -> str:
     if is_needed_for_backup(view, service):
         return "a backup"
     if any(
-        row.phase is RestorePhase.STARTING and service.name in row.unconfirmed
-        for row in view.all(Restore)
+        row.restore
+        and row.phase is OperationPhase.STARTING
+        and service.name in row.restore.unconfirmed
+        for row in view.all(Operation)
     ):
         return "a restore"
     dependent = _find_starting_dependent(view, service)

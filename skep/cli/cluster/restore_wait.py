@@ -2,72 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
 
-from skep import client
-from skep.cli.cluster import service_wait
-from skep.cli.errors import Exit, Failure
-from skep.cli.terminal.output import note
+from skep.cli.cluster import operation_wait, service_wait
 from skep.client import Cluster
-from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
+from skep.domain.rows.operations import Operation
+from skep.domain.rows.restores import Restore
 from skep.explain.text import printable
 
-_STEPS = {
-    RestorePhase.PENDING: "waiting for a node",
-    RestorePhase.STAGING: "preparing the data",
-    RestorePhase.STOPPING: "stopping the services",
-    RestorePhase.SWAPPING: "replacing the files",
-    RestorePhase.PREPARING: "starting a temporary task",
-    RestorePhase.LOADING: "loading the dump",
-    RestorePhase.CHECKING: "running the check",
-    RestorePhase.FLUSHING: "stopping the temporary task",
-    RestorePhase.STARTING: "starting the services",
-    RestorePhase.COMMITTING: "cleaning up",
-    RestorePhase.REVERTING: "reverting",
-}
-_AFTER_FAILURE = {
-    RestoreTarget.EXISTING: "the restore failed",
-    RestoreTarget.LOST: "the restore failed, and the data is still marked as lost",
-    RestoreTarget.NEW: "the restore failed",
-    RestoreTarget.SCRATCH: "the verification failed",
-}
+
+def get_restore(operation: Operation) -> Restore:
+    """Return the state of a restore or verification."""
+    assert operation.restore is not None, operation.kind
+    return operation.restore
 
 
-async def watch(cluster: Cluster, restore: Restore) -> Restore:
-    """Print the steps of a restore until it has succeeded or failed, and return it."""
-    shown = ""
+async def follow(cluster: Cluster, operation: Operation) -> Restore:
+    """Wait for a restore, and print the output of its check. Raises OperationFailed if it fails."""
 
-    def show(current: Restore) -> None:
-        nonlocal restore, shown
-        restore = current
-        text = ": ".join(filter(None, (_STEPS.get(current.phase), current.message)))
-        if text and text != shown:
-            note(printable(f"warning: {text}" if current.is_finished else text))
-        shown = text
+    def print_output(current: Operation) -> None:
+        for line in get_restore(current).output.splitlines() if current.is_finished else ():
+            print(printable(line), flush=True)
 
-    try:
-        await cluster.restores.wait(restore.id, progress=show)
-    except client.FailedPrecondition:
-        if not restore.is_finished:
-            raise
-    except asyncio.CancelledError:
-        note(f"the restore continues; to stop it, run 'skep backup cancel {restore.id}'")
-        raise
-    for line in restore.output.splitlines():
-        print(printable(line), flush=True)
-    if restore.error and restore.target is RestoreTarget.EXISTING and not restore.message:
-        note(f"{restore.parts[0].volume} has its previous data")
-    return restore
-
-
-async def follow(cluster: Cluster, restore: Restore) -> Restore:
-    """Wait for a restore, and return it. Raises Failure if it fails."""
-    restore = await watch(cluster, restore)
-    if restore.error:
-        error = "; ".join(map(printable, restore.error.splitlines()))
-        raise Failure(f"{_AFTER_FAILURE[restore.target]}: {error}", Exit.REFUSED)
-    return restore
+    return get_restore(await operation_wait.follow(cluster, operation, on_change=print_output))
 
 
 async def wait_for_services(cluster: Cluster, names: Collection[str]) -> None:

@@ -7,8 +7,7 @@ import re
 import time
 from datetime import datetime
 
-from skep import client
-from skep.cli.cluster import service_wait, session
+from skep.cli.cluster import operation_wait, service_wait, session
 from skep.cli.commands import cluster_backup
 from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
@@ -19,6 +18,10 @@ from skep.domain.base import SECOND_NS
 from skep.domain.messages.backups import Repository
 from skep.domain.rows.backups import CLUSTER_REPOSITORY, Backup, BackupSeries
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+)
 from skep.domain.rows.problems import Phase
 from skep.explain.recovery import PAUSED_NOTICE
 from skep.explain.text import printable
@@ -29,7 +32,6 @@ from skep.manager.operations.recovery.core.database import (
     resolve_destination,
 )
 
-POLL_INTERVAL_S = 0.5
 # New machines must pull every image.
 START_TIMEOUT_S = 1800.0
 CONTINUE = "skep cluster continue-restore"
@@ -111,46 +113,45 @@ def _format_time(time_ns: int) -> str:
 
 async def follow_if_restored(cluster: Cluster, restored: ClusterBackup | None) -> None:
     """Follow a recovery that this `skep init`, or an interrupted one, has started."""
-    if restored is not None and restored.destination is not None:
+    is_new = restored is not None and restored.destination is not None
+    if is_new or ((await cluster.info()).is_paused and await _list_recoveries(cluster)):
         await follow(cluster)
-    elif (await cluster.info()).is_paused:
-        status = await cluster.recovery.status()
-        if status.pending or status.problems:
-            await follow(cluster)
+
+
+async def _list_recoveries(cluster: Cluster, *, include_finished: bool = False) -> list[Operation]:
+    operations = await cluster.operations.list(include_finished=include_finished)
+    return [operation for operation in operations if operation.kind is OperationKind.RECOVERY]
 
 
 async def follow(cluster: Cluster, *, detach: bool = False) -> None:
     """Wait until the data is back and the services are running.
 
     Raises:
-        Failure: Data is missing, a service does not start, or the cluster is unreachable.
+        Failure: Data is missing, or a service does not start.
+        OperationFailed: The recovery was canceled.
     """
     print(
         f"\nThe restore runs in the cluster. To follow it again later, run: {CONTINUE}", flush=True
     )
-    status = await cluster.recovery.status()
+    is_paused = (await cluster.info()).is_paused
+    *_, operation = await _list_recoveries(cluster, include_finished=True)
     try:
-        shown: tuple[str, ...] = ()
-        while status.pending and not detach:
-            for step in status.pending:
-                if step not in shown:
-                    output.note(printable(step))
-            shown = status.pending
-            await asyncio.sleep(POLL_INTERVAL_S)
-            status = await cluster.recovery.status()
-        for problem in status.problems:
-            output.warn(printable(problem))
-        if not detach:
-            if status.problems:
-                raise Failure(f"the restore is incomplete; to retry, run: {CONTINUE}", Exit.ERROR)
+        if detach:
+            print(operation.id)
+        else:
+            await operation_wait.follow(cluster, operation, on_change=_stop_at_problems)
             await _wait_for_services(cluster)
             print("The cluster has been restored.")
-    except client.Unavailable as error:
-        raise Failure(
-            f"{error}; to follow the restore, run: {CONTINUE}", Exit.UNREACHABLE
-        ) from None
     finally:
-        print_notices(is_paused=status.is_paused)
+        print_notices(is_paused=is_paused)
+
+
+def _stop_at_problems(operation: Operation) -> None:
+    """Raise Failure if a recovery can continue only after a user has resolved its problems."""
+    if operation.recovery is not None and operation.recovery.problems:
+        for problem in operation.recovery.problems:
+            output.warn(printable(problem))
+        raise Failure(f"the restore is incomplete; to retry, run: {CONTINUE}", Exit.ERROR)
 
 
 async def _wait_for_services(cluster: Cluster) -> None:
@@ -189,7 +190,7 @@ async def retry(cluster: Cluster, options: ContinueRestoreOptions) -> None:
 @session.on_cluster
 async def resume(cluster: Cluster, options: ResumeOptions) -> None:
     """End the pause that follows a restore."""
-    status = await cluster.recovery.resume()
+    problems = await cluster.recovery.resume()
     print("Backup schedules, retention, scheduled jobs and notifications are active.")
-    for problem in status.problems:
+    for problem in problems:
         output.warn(printable(problem))

@@ -115,11 +115,11 @@ async def _restore(
     note(f"{', '.join(plan.volumes)}: {_describe(choice)}, which loses {choice.loss}")
     if not options.force:
         deletion.confirm(f"Recover {', '.join(plan.services)}?", UNCHANGED)
-    restore = await cluster.restores.recover(plan.service, choice, node=options.node)
+    operation = await cluster.restores.recover(plan.service, choice, node=options.node)
     if options.detach:
-        print(restore.id)
+        print(operation.id)
         return ()
-    await restore_wait.follow(cluster, restore)
+    restore = await restore_wait.follow(cluster, operation)
     node = await cluster.nodes.get(restore.node_id or "")
     print(f"recovered {', '.join(plan.volumes)} on node {node.name}", flush=True)
     if plan.old_node:

@@ -1,4 +1,4 @@
-"""`skep backup restore`, `verify`, `restores` and `cancel`."""
+"""`skep backup restore` and `verify`."""
 
 from __future__ import annotations
 
@@ -10,16 +10,12 @@ from skep.cli.commands.logs import parse_at
 from skep.cli.parser.volume_restore import (
     BackupRestoreOptions,
     BackupVerifyOptions,
-    RestoreCancelOptions,
-    RestoreListOptions,
 )
 from skep.cli.terminal.output import note
-from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.explain.text import ago, format_time, printable, short_id, to_seconds
-from skep.listing.fields import Field, Fields
+from skep.domain.rows.restores import RestorePart, RestoreTarget
+from skep.explain.text import ago, format_time, short_id
 
 
 @session.on_cluster
@@ -34,7 +30,8 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
         ignore_budget=options.ignore_budget,
     )
     at_ns = parse_at(options.at, time.time_ns())
-    plan = await start(backup=options.backup or "", at_ns=at_ns, slot=options.slot, dry_run=True)
+    dry_run = await start(backup=options.backup or "", at_ns=at_ns, slot=options.slot, dry_run=True)
+    plan = restore_wait.get_restore(dry_run)
     part = plan.parts[0]
     if part.is_possibly_inconsistent:
         note("warning: this backup is possibly inconsistent, because a task was using the files")
@@ -75,42 +72,12 @@ async def verify(cluster: Cluster, options: BackupVerifyOptions) -> None:
         slot=options.slot,
         node=options.node,
     )
-    if not started.check:
-        note("note: the content is not checked; use --check or set x-backup.verify")
     if options.detach:
         print(started.id)
         return
-    await restore_wait.follow(cluster, started)
-    result = "passed the check" if started.check else "can be restored"
-    print(f"{options.volume}: {_describe(started.parts[0])} {result}")
-
-
-@session.on_cluster
-async def ls(cluster: Cluster, options: RestoreListOptions) -> None:
-    """List active and recent restores."""
-
-    def describe_state(row: Restore) -> str:
-        return printable("; ".join(filter(None, (*row.error.splitlines(), row.message))))
-
-    fields: Fields[Restore] = (
-        Field("id", "ID", lambda row: row.id, short_id),
-        Field("volumes", "VOLUMES", lambda row: [part.volume for part in row.parts], ", ".join),
-        Field("target", "TARGET", lambda row: row.target.value),
-        Field("phase", "PHASE", lambda row: row.phase.value),
-        Field("started", "STARTED", lambda row: to_seconds(row.created_at_ns), ago),
-        Field("message", "MESSAGE", describe_state),
-        Field("output", "", lambda row: row.output),
-    )
-    show(await cluster.restores.list(), fields, options, key="id")
-
-
-@session.on_cluster
-async def cancel(cluster: Cluster, options: RestoreCancelOptions) -> None:
-    """Cancel a restore, and wait until it has been reverted."""
-    canceled = await cluster.restores.cancel(options.ref, force=options.force)
-    if not options.detach:
-        await restore_wait.watch(cluster, canceled)
-    print(canceled.id)
+    finished = await restore_wait.follow(cluster, started)
+    result = "passed the check" if finished.check else "can be restored"
+    print(f"{options.volume}: {_describe(finished.parts[0])} {result}")
 
 
 def _describe(part: RestorePart) -> str:

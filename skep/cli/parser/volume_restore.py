@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from skep.cli.options import ClusterOptions, ListOptions, ServiceRefOptions
-from skep.cli.parser.options import Subparsers, command, listing, target
+from skep.cli.options import ClusterOptions, ServiceRefOptions
+from skep.cli.parser.options import Subparsers, command, target
 from skep.cli.parser.parser import Parser
 
 
@@ -37,18 +37,6 @@ class BackupVerifyOptions(BackupSelectionOptions):
     check: str
 
 
-class RestoreListOptions(ClusterOptions, ListOptions):
-    """Options for `skep backup restores`."""
-
-
-class RestoreCancelOptions(ClusterOptions):
-    """Options for `skep backup cancel`."""
-
-    ref: str
-    force: bool
-    detach: bool
-
-
 class ServiceRecoverOptions(BackupSelectionOptions, ServiceRefOptions):
     """Options for `skep service recover`."""
 
@@ -76,7 +64,7 @@ def _selection(parser: Parser) -> None:
 
 
 def add_backup_commands(backup: Subparsers) -> None:
-    """Add `skep backup restore`, `verify`, `restores` and `cancel`."""
+    """Add `skep backup restore` and `verify`."""
     text = "restore a volume from a backup, and restart its services"
     restore = command(
         backup, "restore", "volume_restore.restore", BackupRestoreOptions, text, target
@@ -93,13 +81,6 @@ def add_backup_commands(backup: Subparsers) -> None:
     restore.switch("-f --force -y --yes", "do not prompt before replacing data")
     text = "shell command that checks the data (default: x-backup.verify)"
     verify.value("--check", "LINE", text, default="")
-    text = "list restores and verifications"
-    command(backup, "restores", "volume_restore.ls", RestoreListOptions, text, listing, target)
-    text = "cancel a restore, and revert to the previous data"
-    cancel = command(backup, "cancel", "volume_restore.cancel", RestoreCancelOptions, text, target)
-    cancel.argument("ref", "ID")
-    cancel.switch("--force", "stop waiting for the node of a restore that is already reverting")
-    cancel.switch("-d --detach", "exit immediately instead of waiting")
 
 
 def add_recover_command(service: Subparsers) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from skep.domain.base import Struct
 from skep.domain.rows.backups import Backup
-from skep.domain.rows.restores import Restore
 
 
 class RestoreBackupRequest(Struct, frozen=True, kw_only=True):
@@ -30,27 +29,6 @@ class RestoreBackupRequest(Struct, frozen=True, kw_only=True):
     ignore_budget: bool = False
     dry_run: bool = False
     """Validate the request and return the restore without starting it."""
-
-
-class CancelRestoreRequest(Struct, frozen=True, kw_only=True):
-    """Cancels the restore `ref`, and reverts to the previous data."""
-
-    request_id: str
-    ref: str
-    force: bool = False
-    """Stop waiting for the node to revert a restore that has already failed or been canceled."""
-
-
-class ListRestoresRequest(Struct, frozen=True, kw_only=True):
-    """Lists the restores in the caller's stacks, or only the restore `ref`."""
-
-    ref: str = ""
-
-
-class ListRestoresResponse(Struct, frozen=True, kw_only=True):
-    """Active and recent restores, oldest first."""
-
-    restores: tuple[Restore, ...] = ()
 
 
 class RecoverServiceRequest(Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import NodeId, Struct, redacted_repr
+from skep.domain.base import NodeId, Pairs, Struct, redacted_repr
 from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy
 
@@ -33,6 +33,8 @@ class BackupSettings(Object, frozen=True, kw_only=True):
     """
     restored_at_ns: int = 0
     """When the database was last restored from a backup, or 0 if it never was."""
+    node_labels: Pairs = ()
+    """During the pause, the labels of the old nodes that have not rejoined, by "NODE/LABEL"."""
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted."""

@@ -9,6 +9,8 @@ from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.moves import Evacuation, VolumeMove
 from skep.domain.rows.objects import Object
 from skep.domain.rows.reboots import Reboot
+from skep.domain.rows.recovery import Recovery
+from skep.domain.rows.restores import Restore
 
 
 class OperationKind(enum.Enum):
@@ -181,6 +183,8 @@ class Operation(Object, frozen=True, kw_only=True):
     evacuation: Evacuation | None = None
     reboot: Reboot | None = None
     backup: BackupRun | None = None
+    restore: Restore | None = None
+    recovery: Recovery | None = None
 
     @property
     def is_finished(self) -> bool:

@@ -1,11 +1,10 @@
-"""The database row of a restore, which the leader drives to completion."""
+"""The state of a restore or verification, which is part of its `Operation`."""
 
 from __future__ import annotations
 
 import enum
 
-from skep.domain.base import NodeId, Struct
-from skep.domain.rows.objects import Object
+from skep.domain.base import NodeId, Struct, VolumeId
 
 
 class RestoreTarget(enum.Enum):
@@ -21,34 +20,13 @@ class RestoreTarget(enum.Enum):
     """A temporary volume in which a backup is verified."""
 
 
-class RestorePhase(enum.Enum):
-    """The steps of a restore, in order. A failure before COMMITTING leads to REVERTING."""
-
-    PENDING = "pending"
-    """Waiting for an eligible node."""
-    STAGING = "staging"
-    """Downloading the files while the services keep running."""
-    STOPPING = "stopping"
-    SWAPPING = "swapping"
-    PREPARING = "preparing"
-    """Starting the one-off run that loads a dump or executes a check."""
-    LOADING = "loading"
-    CHECKING = "checking"
-    FLUSHING = "flushing"
-    """Stopping the one-off run."""
-    STARTING = "starting"
-    """Waiting for the services to become healthy with the restored data."""
-    COMMITTING = "committing"
-    REVERTING = "reverting"
-    COMPLETED = "completed"
-    FAILED = "failed"
-
-
 class RestorePart(Struct, frozen=True, kw_only=True):
     """One volume of a restore."""
 
     volume: str
     """Name of the volume that receives the data."""
+    volume_id: VolumeId
+    """Its ID. Another volume may take the name while the restore is queued."""
     backup_id: str = ""
     """The backup, or "" if a lost volume starts empty."""
     taken_at_ns: int = 0
@@ -66,21 +44,18 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     """Whether an earlier, interrupted restore had left the previous files incomplete."""
 
 
-class Restore(Object, frozen=True, kw_only=True):
+class Restore(Struct, frozen=True, kw_only=True):
     """A restore or verification of volumes on one node. Either all parts succeed, or none does."""
 
     target: RestoreTarget
     parts: tuple[RestorePart, ...]
-    stack: str = ""
-    author: str = ""
-    """The user whose permissions and quota apply, such as "deployer anna"."""
     node_id: NodeId | None = None
+    """The node that receives the data. It may change while the restore is queued."""
+    requested_node_id: NodeId | None = None
+    """The node that the user has selected, if any."""
     check: str = ""
     """For a verification, the shell command that checks the restored data."""
     ignore_budget: bool = False
-    phase: RestorePhase = RestorePhase.PENDING
-    phase_at_ns: int = 0
-    """When the current phase started."""
     part_index: int = 0
     """The part that the current phase is working on."""
     is_swapped: bool = False
@@ -93,12 +68,8 @@ class Restore(Object, frozen=True, kw_only=True):
     """Whether the current run may have received part of its dump, which cannot be sent twice."""
     services: tuple[str, ...] = ()
     """Names of the services that are stopped or waiting because of the restore."""
-    message: str = ""
-    """What the restore is waiting for or, once it has finished, a warning."""
-    error: str = ""
-    """Why the restore failed. It may quote a command's output."""
     output: str = ""
-    """The end of the check's output, or notes from the node."""
+    """The end of the check's output."""
     unconfirmed: tuple[str, ...] = ()
     """The volume's services that were stopped, and have not been healthy with the restored data.
 
@@ -106,6 +77,6 @@ class Restore(Object, frozen=True, kw_only=True):
     """
 
     @property
-    def is_finished(self) -> bool:
-        """Whether the restore has completed or failed, including its cleanup."""
-        return self.phase in (RestorePhase.COMPLETED, RestorePhase.FAILED)
+    def has_displaced_data(self) -> bool:
+        """Whether the node must revert the restore before the previous data is usable again."""
+        return self.is_swapped and self.target is RestoreTarget.EXISTING

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from skep.manager.operations.restores.core import outcomes, steps
+from skep.domain.rows.restores import Restore
+from skep.manager.operations.restores.core import steps
 from tests.sim.ablations.ablation import Ablation
 
 RESTORES = {
@@ -13,7 +14,7 @@ RESTORES = {
         ("replaced under a running task",),
     ),
     "a failed restore keeps services stopped until the previous data is back": Ablation(
-        lambda patch: patch.setattr(outcomes, "has_displaced_data", lambda *_: False),
+        lambda patch: patch.setattr(Restore, "has_displaced_data", False),
         "restores",
         range(3),
         ("started without complete data",),

@@ -30,7 +30,9 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
-from skep.domain.rows.restores import Restore
+from skep.domain.rows.operations import (
+    Operation,
+)
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -89,7 +91,7 @@ class PermissionChecker:
             self._check_ownership(tx, rows, actor.identity)
         author = None if term is not None else _find_author(tx, caller)
         for old, new in rows:
-            if old is None and isinstance(new, Restore):
+            if old is None and isinstance(new, Operation):
                 self._restore_authors[new.id] = author
             elif old is None and isinstance(new, Service) and new.one_off and author is None:
                 self._grant_to_watcher(tx, new)
@@ -215,7 +217,7 @@ class PermissionChecker:
         match row:
             case Stack():
                 return row.name
-            case Config() | Secret() | Restore() | Volume():
+            case Config() | Secret() | Operation() | Volume():
                 return row.stack
             case Registry():
                 return row.name.partition("@")[0] if "@" in row.name else None

@@ -17,7 +17,10 @@ from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.backups import BackupKind
-from skep.domain.rows.restores import Restore
+from skep.domain.rows.operations import (
+    Operation,
+    OperationPhase,
+)
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
@@ -112,7 +115,10 @@ class _Nodes:
 
 
 async def restores(world: World) -> None:
-    """Restore in place with and without a failure, and then recover from a partitioned node."""
+    """Restore in place with and without a failure, and then recover from a partitioned node.
+
+    The partition may interrupt a third restore, which the recovery must cancel.
+    """
     rng, cluster = world.rng("restores"), SimCluster(world)
     nodes = _Nodes(cluster)
     with errors_are_problems(world), mock.patch.object(jobs, "run_job", nodes.run_job):
@@ -127,25 +133,41 @@ async def restores(world: World) -> None:
                 inject_random_outage(world, cluster, rng)
                 with contextlib.suppress(FailedPrecondition):
                     if rng.random() < 0.3:
-                        await client.restores.cancel(restore.id)
+                        await client.operations.cancel(restore.id)
                 await asyncio.sleep(OUTAGE_S)
             expected = SAVED if await _succeeds(client, restore) else CURRENT
             if nodes.content[home] != expected:
                 world.problem(f"violation: the data is {nodes.content[home]}, not {expected}")
             await wait_for_services(cluster)
+        stranded = await _start_until_swapped(client) if rng.random() < 0.5 else None
         cluster.isolate(home)
         await asyncio.sleep(DOWN_S)
         for nodes.failing in (BackupAction.SWAP, None):
             plan = await client.restores.plan_recovery(DB)
             restore = await client.restores.recover(DB, plan.choices[0])
             assert await _succeeds(client, restore) == (nodes.failing is None)
+        volume = (await client.volumes.get(VOLUME)).volume
+        assert [copy.is_partial for copy in volume.old_copies] == [stranded is not None]
+        assert stranded is None or not await _succeeds(client, stranded)
+        assert restore.restore is not None
+        node_id = restore.restore.node_id
         world.network.heal_all()
         await world.eventually(
             "only the new database runs",
-            lambda: nodes.find_databases() == [restore.node_id],
+            lambda: nodes.find_databases() == [node_id],
             within_s=WITHIN_S,
         )
         await wait_for_services(cluster)
+
+
+async def _start_until_swapped(client: Cluster) -> Operation:
+    """Start a restore, and return once its services are starting with the restored files."""
+    restore = await client.restores.start(VOLUME, backup="files")
+    for _ in range(int(WITHIN_S)):
+        if (await client.operations.get(restore.id)).phase is OperationPhase.STARTING:
+            return restore
+        await asyncio.sleep(1.0)
+    raise AssertionError("the restore did not replace the files")
 
 
 async def _deploy(cluster: SimCluster) -> Cluster:
@@ -166,9 +188,9 @@ async def _deploy(cluster: SimCluster) -> Cluster:
     return client
 
 
-async def _succeeds(client: Cluster, restore: Restore) -> bool:
+async def _succeeds(client: Cluster, restore: Operation) -> bool:
     try:
-        await client.restores.wait(restore.id, timeout_s=WITHIN_S)
+        await client.operations.wait(restore.id, timeout_s=WITHIN_S)
     except FailedPrecondition:
         return False
     return True

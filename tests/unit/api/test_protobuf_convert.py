@@ -28,14 +28,13 @@ from skep.domain.rows.objects import (
     UnlockKey,
 )
 from skep.domain.rows.pool import StorageReport
-from skep.domain.rows.recovery import Recovery
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, minimal_instance
 
 # Rows that never leave the database, and types that are sent as text.
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
-UNSENT |= {BackupDestination, BackupResult, BackupSettings, Recovery}
+UNSENT |= {BackupDestination, BackupResult, BackupSettings}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.

@@ -7,7 +7,9 @@ from functools import partial
 import pytest
 
 from skep.domain.rows.backups import BackupSeries
-from skep.domain.rows.restores import Restore
+from skep.domain.rows.operations import (
+    Operation,
+)
 from skep.domain.rows.users import AuditEntry
 from skep.errors import Code
 from skep.manager.operations.backups.core.coverage import find_tasks
@@ -85,7 +87,7 @@ def test_restore_is_authorized_again_before_it_stops_services(
     cluster.act_as("olga")
     succeed(shell, change.format(shell.file(READER % "shop_data")))
     nodes.failing = {}
-    cluster.wait_until(lambda: cluster.all(Restore)[-1].is_finished)
+    cluster.wait_until(lambda: cluster.all(Operation)[-1].is_finished)
     assert "swap" not in nodes.actions
     assert len(cluster.tasks("shop_db")) == 1
 

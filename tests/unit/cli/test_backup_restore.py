@@ -14,7 +14,11 @@ from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.backups import Backup, BackupKind
 from skep.domain.rows.objects import OldCopy, Service, Volume
-from skep.domain.rows.restores import Restore, RestorePhase
+from skep.domain.rows.operations import (
+    Operation,
+    OperationPhase,
+)
+from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
 from skep.explain.text import format_time
@@ -90,8 +94,12 @@ def is_running(shell: Shell, service: str) -> bool:
     return any(t.is_wanted and t.status.is_available for t in shell.cluster.tasks(service))
 
 
-def wait_for(shell: Shell, phase: RestorePhase) -> None:
-    shell.cluster.wait_until(lambda: shell.cluster.all(Restore)[-1].phase is phase)
+def list_restores(shell: Shell) -> list[Restore]:
+    return [row.restore for row in shell.cluster.all(Operation) if row.restore]
+
+
+def wait_for(shell: Shell, phase: OperationPhase) -> None:
+    shell.cluster.wait_until(lambda: shell.cluster.all(Operation)[-1].phase is phase)
 
 
 def kill_database_node(shell: Shell) -> str:
@@ -105,22 +113,22 @@ def test_restore_confirms_and_restarts_only_users_and_dependents(
 ) -> None:
     assert "restart shop_db, shop_web?" in fail(shell, "backup restore shop_data")
     assert "no matching backup" in fail(shell, "backup restore shop_data -y --at 2020-01-01")
-    assert not shell.cluster.all(Restore)
+    assert not shell.cluster.all(Operation)
     succeed(shell, "backup restore shop_data -y")
     assert nodes.actions == ["stage", "swap", "commit"]
     assert not nodes.keeps_previous
     counts = [len(shell.cluster.tasks(f"shop_{name}")) for name in ("db", "web", "tail")]
     assert counts == [2, 2, 1]
-    assert "completed" in succeed(shell, "backup restores")
+    assert "completed" in succeed(shell, "operation ls --all")
     shell.cluster.put(shell.cluster.all(Backup)[-1], is_corrupt=True)
     assert "corrupt" in fail(shell, "backup restore shop_data -y")
 
 
 def test_crash_with_the_restored_data_reverts(shell: Shell, nodes: Nodes) -> None:
     succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.STARTING)
+    wait_for(shell, OperationPhase.STARTING)
     shell.cluster.agents.script("shop_db", Exit(1, after_s=1.0))
-    wait_for(shell, RestorePhase.FAILED)
+    wait_for(shell, OperationPhase.FAILED)
     assert nodes.actions == ["stage", "swap", "revert"]
 
 
@@ -134,10 +142,10 @@ def test_interrupted_dump_is_never_sent_twice(shell: Shell, nodes: Nodes) -> Non
 def test_database_that_is_killed_after_loading_is_reverted(shell: Shell, nodes: Nodes) -> None:
     shell.cluster.agents.holds_shutdown = True
     succeed(shell, "backup restore shop_data -d --backup dump --to shop_copy")
-    wait_for(shell, RestorePhase.FLUSHING)
+    wait_for(shell, OperationPhase.FLUSHING)
     (run,) = (row for row in shell.cluster.all(Service) if row.one_off)
     shell.cluster.report(shell.cluster.tasks(run.name)[0], TaskState.SHUTDOWN, exit_code=137)
-    wait_for(shell, RestorePhase.FAILED)
+    wait_for(shell, OperationPhase.FAILED)
     assert "shop_copy" not in succeed(shell, "volume ls")
 
 
@@ -148,7 +156,7 @@ def test_abandoned_revert_blocks_the_volume_until_it_is_restored(
     restore_id = succeed(shell, "backup restore shop_data -yd")
     shell.cluster.wait_until(lambda: nodes.actions.count("revert") > 1)
     assert "already being restored" in fail(shell, "backup restore shop_data -y")
-    succeed(shell, f"backup cancel {restore_id} --force")
+    succeed(shell, f"operation cancel {restore_id} --force")
     shell.cluster.advance(3)
     assert not is_running(shell, "shop_db")
     nodes.failing = {}
@@ -164,7 +172,7 @@ def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> Non
     shell.cluster.agents.script(None, Hold(), command="/bin/sh")
     shell.cluster.act_as("anna")
     restore_id = succeed(shell, "backup verify shop_data -d --check true")
-    wait_for(shell, RestorePhase.PREPARING)
+    wait_for(shell, OperationPhase.PREPARING)
     (task,) = (row.spec.task for row in shell.cluster.all(Service) if row.one_off)
     assert (task.networks, task.run.container.network_mode) == ((), "none")
     assert [mount.source for mount in task.run.mounts] == [f"shop_verify-{restore_id}", ""]
@@ -172,13 +180,14 @@ def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> Non
     assert "starts with 'shop_'" in fail(shell, "backup restore shop_data --to blog_data")
 
     shell.cluster.act_as("ben")
-    for line in ("verify shop_data", "restore shop_data --to blog_data", f"cancel {restore_id}"):
+    for line in ("verify shop_data", "restore shop_data --to blog_data"):
         assert "limited to the stacks blog" in fail(shell, f"backup {line}")
+    assert "limited to the stacks blog" in fail(shell, f"operation cancel {restore_id}")
     assert "limited to the stacks blog" in fail(shell, "service recover shop_db")
-    assert shell.rows("backup restores") == []
+    assert shell.rows("operation ls --all") == []
 
     shell.cluster.act_as("anna")
-    succeed(shell, f"backup cancel {restore_id}")
+    succeed(shell, f"operation cancel {restore_id}")
     assert len(shell.cluster.all(Volume)) == 2
     shell.cluster.wait_until(lambda: len(shell.cluster.all(Service)) == 3)
 
@@ -197,7 +206,7 @@ def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.Monk
     monkeypatch.setattr("sys.stdin", terminal)
     assert "and all data in shop_logs" in succeed(shell, "service recover shop_db")
 
-    (restore,) = shell.cluster.all(Restore)
+    (restore,) = list_restores(shell)
     assert [part.backup_id for part in restore.parts] == ["dump", ""]
     for volume in shell.cluster.all(Volume):
         assert {place.node_id for place in volume.locations} == {restore.node_id}
@@ -217,7 +226,7 @@ def test_lost_volumes_wait_for_a_node_and_hold_dependents(shell: Shell) -> None:
         succeed(shell, f"node update {name} --availability pause")
     cluster.write(lambda tx: restore_lost_volumes(tx, lambda: "restore"))
     cluster.advance(5)
-    assert "no eligible node" in succeed(shell, "backup restores")
+    assert "no eligible node" in succeed(shell, "operation ls --all")
     assert not is_running(shell, "shop_web")
     succeed(shell, f"node update {others[1]} --availability active")
     cluster.wait_until(lambda: is_running(shell, "shop_web"))
@@ -230,11 +239,11 @@ def test_previous_files_are_kept_if_the_service_is_stopped_before_it_is_healthy(
 ) -> None:
     shell.cluster.agents.script("shop_db", Hold())
     succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.STARTING)
+    wait_for(shell, OperationPhase.STARTING)
     succeed(shell, line)
-    wait_for(shell, RestorePhase.COMPLETED)
+    wait_for(shell, OperationPhase.COMPLETED)
     assert nodes.keeps_previous
-    assert "shop_db stopped before" in shell.cluster.all(Restore)[0].output
+    assert "shop_db stopped before" in shell.cluster.all(Operation)[0].warning
 
 
 def test_node_that_fails_during_the_cleanup_does_not_block_recovery(
@@ -242,12 +251,14 @@ def test_node_that_fails_during_the_cleanup_does_not_block_recovery(
 ) -> None:
     nodes.failing = {"commit": Code.UNAVAILABLE}
     restore_id = succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.COMMITTING)
-    assert "already succeeded" in fail(shell, f"backup cancel {restore_id}")
+    wait_for(shell, OperationPhase.COMMITTING)
+    assert "already succeeded" in fail(shell, f"operation cancel {restore_id}")
     kill_database_node(shell)
-    succeed(shell, f"backup cancel {restore_id}")
+    recovery_id = succeed(shell, "service recover shop_db --latest --allow-empty -yd")
+    succeed(shell, f"operation wait {restore_id}")
+    assert "temporary files may remain" in shell.err
     nodes.failing = {}
-    succeed(shell, "service recover shop_db --latest --allow-empty -y")
+    succeed(shell, f"operation wait {recovery_id}")
 
 
 def test_removed_volumes_of_a_slot_return_to_one_node(shell: Shell) -> None:
@@ -257,7 +268,7 @@ def test_removed_volumes_of_a_slot_return_to_one_node(shell: Shell) -> None:
         shell.cluster.write(partial(remove_volume, name=name))
     for name in ("shop_data", "shop_logs"):
         succeed(shell, f"backup restore {name}")
-    assert len({restore.node_id for restore in shell.cluster.all(Restore)}) == 1
+    assert len({restore.node_id for restore in list_restores(shell)}) == 1
 
 
 def remove_volume(tx: Transaction, name: str) -> None:
@@ -296,14 +307,14 @@ def test_previous_files_are_kept_if_the_service_has_given_up(shell: Shell, nodes
     succeed(shell, f"service create -d {flags} -- serve")
     shell.cluster.wait_until(lambda: any(t.is_terminal for t in shell.cluster.tasks("reader")))
     succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.COMPLETED)
+    wait_for(shell, OperationPhase.COMPLETED)
     assert nodes.keeps_previous
 
 
 @pytest.mark.parametrize("flag", ["--to", "--preview", "--backup"])
 def test_unset_variable_does_not_replace_the_current_data(shell: Shell, flag: str) -> None:
     assert "must not be empty" in fail(shell, f"backup restore shop_data -yd {flag}=")
-    assert not shell.cluster.all(Restore)
+    assert not shell.cluster.all(Operation)
 
 
 @pytest.mark.parametrize("command", ["backup restore shop_data", "service recover shop_db"])
@@ -316,7 +327,7 @@ def test_listed_time_selects_its_backup(shell: Shell, command: str) -> None:
         kill_database_node(shell)
         command += " --allow-empty"
     succeed(shell, f"{command} -yd --at {format_time(at_ns).replace(' ', 'T')}")
-    assert shell.cluster.all(Restore)[0].parts[0].backup_id == listed.id
+    assert list_restores(shell)[0].parts[0].backup_id == listed.id
 
 
 def deploy_preview(shell: Shell, service: str, *options: str) -> None:
@@ -334,11 +345,11 @@ def test_preview_job_blocks_neither_a_restore_nor_its_revert(shell: Shell, nodes
     deploy_preview(shell, "report", "deploy: {mode: replicated-job}")
     shell.cluster.agents.script("shop_db", Hold())
     restore_id = succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.STARTING)
+    wait_for(shell, OperationPhase.STARTING)
     assert shell.cluster.tasks("shop-pr_report")[0].is_terminal
     shell.cluster.wait_until(lambda: is_running(shell, "shop-pr_report"))
-    succeed(shell, f"backup cancel {restore_id}")
-    wait_for(shell, RestorePhase.FAILED)
+    succeed(shell, f"operation cancel {restore_id}")
+    wait_for(shell, OperationPhase.CANCELED)
     assert nodes.actions == ["stage", "swap", "revert"]
 
 
@@ -347,14 +358,14 @@ def test_preview_update_does_not_block_a_restore(shell: Shell) -> None:
     shell.cluster.agents.script("shop-pr_app", Hold())
     succeed(shell, "service update shop-pr_app -d --force")
     succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.COMPLETED)
+    wait_for(shell, OperationPhase.COMPLETED)
 
 
 def test_crashing_preview_does_not_revert_a_restore(shell: Shell, nodes: Nodes) -> None:
     deploy_preview(shell, "app")
     shell.cluster.agents.script("shop-pr_app", Exit(1, after_s=1.0))
     succeed(shell, "backup restore shop_data -yd")
-    shell.cluster.wait_until(lambda: shell.cluster.all(Restore)[-1].is_finished)
+    shell.cluster.wait_until(lambda: shell.cluster.all(Operation)[-1].is_finished)
     assert nodes.actions == ["stage", "swap", "commit"]
 
 

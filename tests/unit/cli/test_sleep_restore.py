@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.rows.restores import RestorePhase
+from skep.domain.rows.operations import (
+    OperationPhase,
+)
 from skep.domain.rows.states import TaskState
 from skep.manager.operations.reboots.core.checks import list_interruptions
 from tests.support.inprocess import Exit
@@ -55,11 +57,11 @@ def test_a_stopped_service_is_not_woken(shell: Shell) -> None:
 def test_an_update_during_a_restore_completes(shell: Shell) -> None:
     shell.cluster.agents.holds_shutdown = True
     succeed(shell, "backup restore shop_data -yd")
-    wait_for(shell, RestorePhase.STOPPING)
+    wait_for(shell, OperationPhase.STOPPING)
     succeed(shell, "service update -d --env-add A=1 shop_db")
     shell.cluster.agents.holds_shutdown = False
     shell.cluster.report(shell.cluster.tasks("shop_web")[0], TaskState.SHUTDOWN)
-    wait_for(shell, RestorePhase.COMPLETED)
+    wait_for(shell, OperationPhase.COMPLETED)
     assert is_running(shell, "shop_db")
 
 

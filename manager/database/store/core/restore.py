@@ -22,8 +22,6 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.rebalance import Rebalance, RebalanceRun
-from skep.domain.rows.recovery import Recovery
-from skep.domain.rows.restores import Restore
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.store.core.command import Database
@@ -33,8 +31,8 @@ from skep.manager.database.store.core.tables import KINDS, View
 # These rows belong to the old cluster's machines and clients. Services get new tasks, and
 # the new cluster has its own CA.
 _NOT_RESTORED = (
-    *(StoragePool, Image, Restore, Operation),
-    *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, Recovery),
+    *(StoragePool, Image, Operation),
+    *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation),
 )
 
 # More UIDs than a cluster assigns to stacks between a backup and its restore.
@@ -58,7 +56,7 @@ def build_restored_database(
     settings = old.tables.get(BackupSettings, SETTINGS_ID)
     if settings is not None or old.tables.count(NotificationChannel):
         settings = settings or BackupSettings(id=SETTINGS_ID)
-        new.tables.put(replace(settings, is_paused=True, restored_at_ns=now_ns))
+        new.tables.put(replace(settings, is_paused=True, restored_at_ns=now_ns, node_labels=()))
     # Managers authenticate callers even before a leader is elected.
     new.tables.put(
         User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_at_ns=now_ns, updated_at_ns=now_ns)

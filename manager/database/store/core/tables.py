@@ -34,8 +34,6 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.rebalance import Rebalance
-from skep.domain.rows.recovery import Recovery
-from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User
 from skep.domain.spec.service import NAMESPACE
@@ -69,8 +67,6 @@ TABLES: Mapping[str, type[Object]] = {
     "backup_destination": BackupDestination,
     "backup_series": BackupSeries,
     "backup": Backup,
-    "restore": Restore,
-    "recovery": Recovery,
     "operation": Operation,
     "notification_channel": NotificationChannel,
     "incident": Incident,

@@ -22,6 +22,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.retention import select_retained
 from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.operations.core.step import list_states
 
 ABANDONED_LIMIT = 32
 REPLACEMENT_DELAY_NS = 300 * SECOND_NS
@@ -51,8 +52,7 @@ def find_latest_good(view: View, series_id: str) -> Backup | None:
 
 def list_in_use(view: View) -> set[str]:
     """Return the IDs of the backups that are being restored or verified."""
-    active = (restore for restore in view.all(Restore) if not restore.is_finished)
-    return {part.backup_id for restore in active for part in restore.parts}
+    return {part.backup_id for _, restore in list_states(view, Restore) for part in restore.parts}
 
 
 def expire(tx: Transaction, series_id: str) -> None:

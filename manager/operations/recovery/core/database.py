@@ -7,30 +7,41 @@ from typing import NamedTuple
 from skep.domain.base import ClusterId, replace
 from skep.domain.messages.backups import Repository
 from skep.domain.rows.backups import (
+    SETTINGS_ID,
     Backup,
     BackupCredentials,
     BackupDestination,
     BackupSeries,
+    BackupSettings,
     RepositoryLocation,
 )
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Service, Task, Volume
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+    OperationPriority,
+)
 from skep.domain.rows.pool import StoragePool
-from skep.domain.rows.recovery import RECOVERY_ID, Recovery
+from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import ServiceMode
 from skep.errors import Rejected
+from skep.manager.database.store.core.authors import LOCAL
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.tables import Tables, View
+from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.orchestrator.core.slots import is_done
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
 from skep.manager.workloads.resources.core.losses import restore_database
 
+OPERATION_ID = "recovery"
+"""The ID of the recovery with which a restored cluster starts."""
 HOLD_REASON = "the cluster is being restored; see 'skep cluster continue-restore'"
 _INTERRUPTED = "it was in progress when the cluster was backed up, so its outcome is unknown"
 
@@ -87,19 +98,18 @@ def build_database(
         return database
     new.put(backup.destination)
     labels = ((f"{node.name}/{key}", value) for node in old.all(Node) for key, value in node.labels)
-    new.put(
-        Recovery(
-            id=RECOVERY_ID,
-            created_at_ns=now_ns,
-            repository=RepositoryLocation(destination=backup.destination.id, path=backup.path),
-            node_count=backup.node_count,
-            node_labels=tuple(labels),
-            has_shared_storage=any(pool.bricks for pool in old.all(StoragePool)),
-        )
+    if (settings := new.get(BackupSettings, SETTINGS_ID)) is not None:
+        new.put(replace(settings, node_labels=tuple(labels)))
+    recovery = Recovery(
+        repository=RepositoryLocation(destination=backup.destination.id, path=backup.path),
+        node_count=backup.node_count,
+        has_shared_storage=any(pool.bricks for pool in old.all(StoragePool)),
     )
+    operation = build_operation(OPERATION_ID, recovery)
+    new.put(replace(operation, author=LOCAL, created_at_ns=now_ns, phase_started_at_ns=now_ns))
     for image in old.all(Image):
         new.put(replace(image, copies=()))
-    hold = ServiceHold(operation_id=RECOVERY_ID, reason=HOLD_REASON, ignores_budget=True)
+    hold = ServiceHold(operation_id=OPERATION_ID, reason=HOLD_REASON, ignores_budget=True)
     for service in tuple(new.all(Service)):
         if service.one_off is None:
             new.put(replace(_fail_active_runs(service, now_ns), holds=(hold,)))
@@ -116,12 +126,23 @@ def build_database(
     return database
 
 
+def build_operation(operation_id: str, recovery: Recovery) -> Operation:
+    """Return the row of a new recovery. It claims nothing, because its restores do."""
+    return Operation(
+        id=operation_id,
+        kind=OperationKind.RECOVERY,
+        subject="the cluster",
+        priority=OperationPriority.RECOVERY,
+        recovery=recovery,
+    )
+
+
 def _drop_unfinished_volumes(old: View, new: Tables) -> None:
     """Remove the volumes that restores had created, but had not filled yet."""
-    for restore in old.all(Restore):
+    for _, restore in list_states(old, Restore):
         is_new = restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH)
-        for part in restore.parts if is_new and not restore.is_finished else ():
-            if (volume := new.named(Volume, part.volume)) is not None:
+        for part in restore.parts if is_new else ():
+            if (volume := new.get(Volume, part.volume_id)) is not None:
                 new.remove(Volume, volume.id)
 
 

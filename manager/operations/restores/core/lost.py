@@ -11,9 +11,10 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import LostVolume, OldCopy, Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
-from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core.step import NewId, Step
+from skep.manager.operations.restores.core.admission import enqueue
 from skep.manager.operations.restores.core.selection import (
     Slot,
     build_part,
@@ -107,18 +108,21 @@ def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
 
 
 def start_restore(
-    tx: Transaction, restore_id: str, sources: Sequence[tuple[StrandedCopy, Backup | None]]
-) -> Restore:
-    """Create a pending restore for copies of one group. A copy without a backup starts empty.
+    tx: Transaction,
+    sources: Sequence[tuple[StrandedCopy, Backup | None]],
+    new_id: NewId,
+    parent_id: str = "",
+) -> Step[Restore]:
+    """Create a queued restore for copies of one group. A copy without a backup starts empty.
 
     Services that depend on the copies' users are held, unless another replica is serving them.
     """
-    parts = []
+    restore_id, parts = new_id(), []
     for copy, backup in sources:
         mark_lost(tx, copy)
-        part = RestorePart(volume=copy.volume.name)
+        part = RestorePart(volume=copy.volume.name, volume_id=copy.volume.id)
         if backup is not None:
-            part = build_part(tx, backup, copy.volume.name, copy.slots)
+            part = build_part(tx, backup, find(tx, Volume, copy.volume.id), copy.slots)
         parts.append(replace(part, lost_node=copy.node_name))
     names = {name for copy, _ in sources for name, _ in list_current_slots(tx, copy)}
     users = [service for name in sorted(names) if (service := tx.named(Service, name))]
@@ -131,17 +135,12 @@ def start_restore(
     reason = f"volume {parts[0].volume} is being restored"
     holds.hold_services(tx, (service.id for service in dependents), restore_id, reason)
     restore = Restore(
-        id=restore_id,
         target=RestoreTarget.LOST,
         # The parts with a backup come first, because the node has no work for the others.
         parts=tuple(sorted(parts, key=lambda part: not part.backup_id)),
-        stack=sources[0][0].volume.stack,
-        author=author_of(tx),
-        phase_at_ns=tx.now_ns,
         services=tuple(sorted({service.name for service in (*users, *dependents)})),
     )
-    tx.create(restore)
-    return restore
+    return enqueue(tx, restore_id, restore, new_id, parent_id)
 
 
 def _is_serving(view: View, service: Service) -> bool:
@@ -151,14 +150,14 @@ def _is_serving(view: View, service: Service) -> bool:
 
 def restore_lost_volumes(
     tx: Transaction,
-    new_id: Callable[[], str],
+    new_id: NewId,
     usable: Callable[[Backup], bool] = lambda backup: True,
-) -> list[Restore]:
+    parent_id: str = "",
+) -> None:
     """Start restoring every lost copy from its latest backup that `usable` accepts.
 
     The restores wait for an eligible node. Copies without such a backup remain lost.
     """
-    restores = []
     for group in find_groups(tx):
         sources = []
         for copy in group:
@@ -167,5 +166,4 @@ def restore_lost_volumes(
             if copy.down_node_id is None and (backup := next(good, None)):
                 sources.append((copy, backup))
         if sources:
-            restores.append(start_restore(tx, new_id(), sources))
-    return restores
+            start_restore(tx, sources, new_id, parent_id)

@@ -4,58 +4,73 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.backups import Backup
-from skep.domain.rows.nodes import Node, RemovedVolume
+from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
-from skep.domain.rows.restores import Restore, RestorePart, RestorePhase, RestoreTarget
+from skep.domain.rows.operations import OperationPhase, OperationWait
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import record_restore
+from skep.manager.operations.core.step import TEXT_LIMIT, Step
 from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core.admission import drop_claims
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.startup import get_held_node
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
-# Errors and output come from nodes and tasks, and are stored in the row.
-TEXT_LIMIT = 4000
-# Finished restores are retained so that clients can read their results.
-HISTORY_LIMIT = 200
+
+def enter(step: Step[Restore], phase: OperationPhase, part_index: int = 0) -> None:
+    """Start a phase, and give up the claims that are no longer needed."""
+    step.enter(phase)
+    step.update(part_index=part_index)
+    drop_claims(step)
 
 
-def enter(tx: Transaction, restore: Restore, phase: RestorePhase, part_index: int = 0) -> None:
-    """Store a restore at the start of a phase."""
-    tx.update(
-        replace(restore, phase=phase, phase_at_ns=tx.now_ns, part_index=part_index, message="")
+def warn(step: Step[Restore], warning: str) -> None:
+    """Add to what the user is told when the restore ends."""
+    step.write(warning="\n".join(filter(None, (step.operation.warning, warning)))[:TEXT_LIMIT])
+
+
+def is_node_down(view: View, restore: Restore) -> bool:
+    """Return whether the node that was chosen for a restore is down."""
+    node = view.get(Node, restore.node_id or "")
+    return node is not None and node.state is NodeState.DOWN
+
+
+def find_hold_blocker(step: Step[Restore]) -> OperationWait | None:
+    """Return why the users of an existing volume may not be stopped now, or None if they may."""
+    tx, restore = step.tx, step.state
+    volume = get_volume(tx, restore.parts[0])
+    node_id = get_held_node(volume, restore)
+    return holds.find_hold_blocker(
+        tx, volume, tx.now_ns, node_id, with_dependents=True, ignore_budget=restore.ignore_budget
     )
 
 
-def has_displaced_data(restore: Restore) -> bool:
-    """Return whether the node must revert a restore before the previous data is usable again."""
-    return restore.is_swapped and restore.target is RestoreTarget.EXISTING
-
-
-def hold_users(tx: Transaction, restore: Restore, *, force: bool = False) -> Restore:
-    """Stop the users of an existing volume and their dependents, and return the updated restore.
+def hold_users(step: Step[Restore], *, force: bool = False) -> None:
+    """Stop the users of an existing volume and their dependents.
 
     Raises:
         CallError: They cannot be stopped now, and `force` is not set.
     """
-    volume = get_volume(tx, restore.parts[0])
+    volume = get_volume(step.tx, step.state.parts[0])
     holds.hold_volume(
-        tx,
+        step.tx,
         volume.id,
-        restore.id,
-        node_id=get_held_node(volume, restore),
+        step.id,
+        node_id=get_held_node(volume, step.state),
         with_dependents=True,
-        ignore_budget=restore.ignore_budget,
+        ignore_budget=step.state.ignore_budget,
         force=force,
     )
-    names = sorted(service.name for service in holds.held_services(tx, restore.id))
-    return replace(restore, services=tuple(names))
 
 
-def activate(tx: Transaction, restore: Restore) -> None:
+def activate(step: Step[Restore]) -> None:
     """Make the restored volumes available, and let their services start."""
-    assert restore.node_id is not None, restore.id
+    tx, restore = step.tx, step.state
+    assert restore.node_id is not None, step.id
     for part in restore.parts:
         volume = get_volume(tx, part)
         slots = []
@@ -73,60 +88,112 @@ def activate(tx: Transaction, restore: Restore) -> None:
         )
         others = {place.node_id for place in volume.locations} - {restore.node_id}
         partial = tuple(node_id for node_id in volume.partly_restored_on if node_id in others)
+        # An interrupted restore may have left the files on a lost node incomplete.
+        old_copies = (
+            replace(copy, is_partial=copy.is_partial or copy.node_id in volume.partly_restored_on)
+            for copy in volume.old_copies
+            if copy.node_id != restore.node_id
+        )
         volume = replace(
             volume,
             locations=(*volume.locations, *places),
             partly_restored_on=partial,
-            old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != restore.node_id),
+            old_copies=tuple(old_copies),
         )
         tx.update(volume)
         backup = tx.get(Backup, part.backup_id)
         if backup is not None and restore.target is not RestoreTarget.EXISTING:
             record_restore(tx, backup, volume, restore.node_id)
-    holds.release(tx, restore.id)
+    holds.release(tx, step.id)
 
 
-def fail(tx: Transaction, restore: Restore, error: str) -> None:
-    """Start reverting a restore. Services whose data is untouched start again immediately."""
-    restore = replace(restore, error=error[:TEXT_LIMIT])
-    if restore.phase is RestorePhase.PENDING:
-        finish(tx, restore)
+def revert(step: Step[Restore], error: str) -> None:
+    """Start undoing a restore. Services whose data is untouched start again immediately."""
+    step.write(error=error[:TEXT_LIMIT])
+    if step.phase is OperationPhase.QUEUED:
+        finish(step)
         return
-    if has_displaced_data(restore):
-        hold_users(tx, restore, force=True)
-    elif restore.target is RestoreTarget.EXISTING:
-        holds.release(tx, restore.id)
-    enter(tx, restore, RestorePhase.REVERTING)
+    if step.state.has_displaced_data:
+        hold_users(step, force=True)
+    elif step.state.target is RestoreTarget.EXISTING:
+        holds.release(step.tx, step.id)
+    enter(step, OperationPhase.REVERTING)
 
 
-def abandon(tx: Transaction, restore: Restore, reason: str) -> None:
+def cancel(step: Step[Restore], force: bool) -> None:
+    """Revert a restore. `force` ends it at once if its node is down, or it was already reverting.
+
+    Raises:
+        CallError: The restore has succeeded, and its node is deleting the previous data.
+    """
+    phase, is_down = step.phase, is_node_down(step.tx, step.state)
+    if phase is OperationPhase.COMMITTING:
+        if not is_down:
+            raise failed_precondition(f"the {step.operation.title} has already succeeded")
+        abandon(step, "it went down after the restore had succeeded")
+        return
+    if phase is not OperationPhase.REVERTING:
+        revert(step, f"canceled by {step.operation.canceled_by}")
+    if force and not step.operation.is_finished:
+        if is_down:
+            abandon(step, "the node is down")
+        elif phase is OperationPhase.REVERTING:
+            abandon(step, "the restore was canceled with --force")
+
+
+def abandon(step: Step[Restore], reason: str) -> None:
     """Finish a restore that its node has not cleaned up. No task will use incomplete files."""
-    warning = f"temporary files may remain on the node: {reason}"
-    if restore.error and has_displaced_data(restore):
-        _mark_partial(tx, restore, restore.parts[0])
-        warning = f"the previous data was not put back, so restore the volume again: {reason}"
-    finish(tx, restore, warning[:TEXT_LIMIT])
+    if step.operation.error and step.state.has_displaced_data:
+        _mark_partial(step.tx, step.state, step.state.parts[0])
+        warn(step, f"the previous data was not put back, so restore the volume again: {reason}")
+        finish(step, is_reverted=False)
+    else:
+        warn(step, f"temporary files may remain on the node: {reason}")
+        finish(step)
 
 
-def finish(tx: Transaction, restore: Restore, warning: str = "") -> None:
-    """Release everything that a restore holds, and record its result."""
+def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
+    """Release everything that a restore holds, and record its result.
+
+    `is_reverted` is whether a failed restore has left the previous data in place.
+    """
+    tx, restore, error = step.tx, step.state, step.operation.error
+    part, has_started = restore.parts[0], step.phase is not OperationPhase.QUEUED
     runs.remove_run(tx, restore)
-    holds.finish(tx, restore.id)
-    part = restore.parts[0]
-    if restore.target is RestoreTarget.SCRATCH:
+    if is_reverted or not error:
+        warn(step, _describe_data(step))
+    step.update(load_command="")
+    step.finish(error, step.operation.warning)
+    volume = tx.get(Volume, part.volume_id)
+    if volume is None:
+        return
+    if restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH) and not has_started:
+        # The volume was not reserved, so it may have been put to use.
+        if not (volume.lock or volume.locations or VolumeUsers(tx).find(volume.name)):
+            tx.remove(Volume, volume.id)
+    elif restore.target is RestoreTarget.SCRATCH:
         _remove_scratch_volume(tx, restore, part)
-    elif restore.error and restore.target is RestoreTarget.NEW:
+    elif error and restore.target is RestoreTarget.NEW:
         _discard_new_volume(tx, restore, part)
-    elif restore.error and part.was_partial:
+    elif error and part.was_partial:
         _mark_partial(tx, restore, part)
-    # A user's request must not remove the rows of other stacks.
-    finished = [row for row in tx.all(Restore) if row.is_finished and tx.caller is None]
-    for row in sorted(finished, key=lambda row: row.phase_at_ns)[: 1 - HISTORY_LIMIT]:
-        tx.remove(Restore, row.id)
-    phase = RestorePhase.FAILED if restore.error else RestorePhase.COMPLETED
-    tx.update(
-        replace(restore, phase=phase, phase_at_ns=tx.now_ns, message=warning, load_command="")
-    )
+
+
+def _describe_data(step: Step[Restore]) -> str:
+    """Return what the outcome of a restore does not say about its data, or ""."""
+    restore, part = step.state, step.state.parts[0]
+    if not step.operation.error:
+        if restore.target is RestoreTarget.SCRATCH and not restore.check:
+            return "the content was not checked; use --check or set x-backup.verify"
+        if any(part.is_possibly_inconsistent for part in restore.parts):
+            return "the backup is possibly inconsistent, because a task was using the files"
+        return ""
+    volume = step.tx.get(Volume, part.volume_id)
+    if volume and restore.target is RestoreTarget.LOST:
+        is_lost = any(lost.node_name == part.lost_node for lost in volume.lost)
+        return "the data is still marked as lost" if is_lost else ""
+    is_in_place = volume and not volume.lost and restore.target is RestoreTarget.EXISTING
+    return f"{part.volume} has its previous data" if is_in_place else ""
 
 
 def _mark_partial(tx: Transaction, restore: Restore, part: RestorePart) -> None:

@@ -1,23 +1,32 @@
-"""Chooses the node of a restore, and locks its volumes."""
+"""Chooses the node of a restore."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 
 from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages.backups import why_cannot_back_up
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
-from skep.domain.rows.restores import Restore, RestorePart, RestorePhase, RestoreTarget
+from skep.domain.rows.operations import (
+    ClaimResource,
+    Operation,
+    OperationPhase,
+    OperationWait,
+)
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.service import Resources
 from skep.domain.volumes import can_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.restores.core.runs import needs_run
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
-from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core.volumes import volume_views
 
 # Maximum number of nodes for which an error explains why they are not eligible.
 SHOWN_LIMIT = 4
@@ -25,67 +34,96 @@ SHOWN_LIMIT = 4
 
 def get_volume(view: View, part: RestorePart) -> Volume:
     """Return the volume that receives a part. Raises CallError if it has been removed."""
-    volume = view.named(Volume, part.volume)
+    volume = view.get(Volume, part.volume_id)
     if volume is None:
         raise failed_precondition(f"volume {part.volume} has been removed")
     return volume
 
 
-def place(tx: Transaction, restore: Restore) -> Restore:
-    """Start a pending restore on its requested node, or else on the best eligible node.
+def choose_node(step: Step[Restore]) -> tuple[NodeId, OperationWait | None]:
+    """Return the best node for a queued restore, and what to wait for before claiming it.
 
     Raises:
-        CallError: No node is eligible, or another operation is using a volume.
+        CallError: No node is eligible, and none may be once another operation has finished.
     """
-    node = _choose_node(tx, restore)
-    for part in restore.parts:
-        volume = get_volume(tx, part)
-        holds.lock_volume(tx, volume.id, restore.id, "restored")
-        if restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH):
-            holds.hold_volume(tx, volume.id, restore.id)
-        elif restore.target is RestoreTarget.LOST:
-            # Keeps other replicas from starting on the files before they are complete.
-            holds.hold_volume(tx, volume.id, restore.id, node_id=node.id)
-    restore = replace(
-        restore, node_id=node.id, phase=RestorePhase.STAGING, phase_at_ns=tx.now_ns, message=""
+    tx, restore = step.tx, step.state
+    has_copy = (
+        restore.target is RestoreTarget.EXISTING and get_volume(tx, restore.parts[0]).locations
     )
-    tx.update(restore)
-    return restore
-
-
-def _choose_node(tx: Transaction, restore: Restore) -> Node:
-    nodes = [n for n in tx.all(Node) if n.runs_tasks and restore.node_id in (None, n.id)]
+    required_id = restore.node_id if has_copy else restore.requested_node_id
+    nodes = [node for node in tx.all(Node) if node.runs_tasks and required_id in (None, node.id)]
     tasks = _list_lost_slots(tx, restore)
     eligible = nodes_for(_without_old_files(tx, restore), tasks) if tasks else None
-    others = [row for row in tx.all(Restore) if row.id != restore.id and not row.is_finished]
+    others = [(row, state) for row, state in list_states(tx, Restore) if row.id != step.id]
+    blockers = _find_outages(tx, restore)
     reasons = {}
-    for node in nodes:
+    for node in (node for node in nodes if node.id not in blockers):
         reason = next(filter(None, (_why_unfit(tx, restore, p, node) for p in restore.parts)), "")
         if not reason and eligible is not None and node.id not in eligible:
             reason = "it does not meet the constraints, reservations or other mounts of the service"
-        if any(row.node_id == node.id and _may_compete(tx, tasks, row) for row in others):
-            reason = reason or "it is busy with another restore"
         reasons[node.name] = reason
-    candidates = [node for node in nodes if not reasons[node.name]]
+    candidates = [node for node in nodes if not reasons.get(node.name)]
     if not candidates:
         details = "; ".join(f"{name}: {reasons[name]}" for name in sorted(reasons)[:SHOWN_LIMIT])
         raise failed_precondition(
             f"no eligible node for volume {restore.parts[0].volume} "
             f"({details or 'no node runs tasks'})"
         )
+    for row, other in others:
+        has_started = row.phase is not OperationPhase.QUEUED
+        if has_started and other.node_id and _may_compete(tx, tasks, other):
+            blockers.setdefault(other.node_id, row)
+    node = _select_best(step, candidates, [other for _, other in others], blockers)
+    blocker = blockers.get(node.id)
+    return node.id, None if blocker is None else claims.wait_for(blocker, step.operation)
+
+
+def _find_outages(view: View, restore: Restore) -> dict[str, Operation]:
+    """Return the operations that have made a node unusable for a restore, by node ID.
+
+    Borrowing such an operation's claim would not make the node accept tasks again.
+    """
+    part = restore.parts[0]
+    needs_tasks = (
+        restore.target is not RestoreTarget.EXISTING
+        or needs_run(restore, part)
+        or bool(volume_views(view, [get_volume(view, part)])[0].services)
+    )
+    return {
+        node.id: operation
+        for operation in claims.list_active(view)
+        for claim in operation.claims
+        if claim.resource is ClaimResource.NODE
+        and claim.is_exclusive
+        and (node := view.get(Node, claim.key))
+        and not (accepts_tasks(node) if needs_tasks else node.is_responsive)
+    }
+
+
+def _select_best(
+    step: Step[Restore], candidates: list[Node], others: list[Restore], blocked: Container[str]
+) -> Node:
+    tx, restore, part = step.tx, step.state, step.state.parts[0]
     load: Counter[NodeId | None] = Counter(row.node_id for row in others)
     load.update(place.node_id for volume in tx.all(Volume) for place in volume.locations)
     # A node that has the original volume gains no access to data that it could not already read.
-    source = tx.named(Volume, restore.parts[0].replaces)
+    source = tx.named(Volume, part.replaces)
     holders = {place.node_id for place in source.locations} if source else set()
-    holders.update(node.id for node in candidates if node.name == restore.parts[0].lost_node)
+    holders.update(node.id for node in candidates if node.name == part.lost_node)
     own, replicas = _find_service_nodes(tx, restore, others)
 
     def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
         id_ = node.id
         return id_ not in holders, id_ not in own, id_ in replicas, load[id_], node.name
 
-    return min(candidates, key=rank)
+    def is_acceptable(node: Node) -> bool:
+        # It is better to wait than to put the volumes of one slot on different nodes.
+        if restore.target is RestoreTarget.NEW and part.volume == part.replaces and node.id in own:
+            return True
+        return node.id not in blocked and step.can_claim([claims.on_node(node.id)])
+
+    ranked = sorted(candidates, key=rank)
+    return next(filter(is_acceptable, ranked), ranked[0])
 
 
 def _find_service_nodes(

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from skep.domain.messages.restores import RecoverServiceRequest, RecoveryChoice, RecoveryPlan
 from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
-from skep.domain.rows.restores import Restore
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core.step import NewId
 from skep.manager.operations.restores.core.lost import (
     StrandedCopy,
     find_groups,
@@ -57,9 +58,7 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     )
 
 
-def recover_service(
-    tx: Transaction, request: RecoverServiceRequest, new_id: Callable[[], str]
-) -> Restore:
+def recover_service(tx: Transaction, request: RecoverServiceRequest, new_id: NewId) -> Operation:
     """Give up a service's data on a dead node, and start replacing it on another node.
 
     Raises:
@@ -73,8 +72,7 @@ def recover_service(
             f"the request does not match the lost volumes; run 'skep service recover "
             f"{service.name}' to see the current choices"
         )
-    restore = start_restore(tx, new_id(), sources)
-    return launch(tx, restore, request.node, new_id)
+    return launch(start_restore(tx, sources, new_id), request.node)
 
 
 def _select_source(

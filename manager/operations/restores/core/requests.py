@@ -1,15 +1,14 @@
-"""Validates and authorizes requests to restore or verify a backup, and to cancel a restore."""
+"""Validates and authorizes requests to restore or verify a backup."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from skep.domain.base import NodeId, VolumeId, replace
-from skep.domain.messages.restores import CancelRestoreRequest, RestoreBackupRequest
+from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.restores import Restore, RestorePart, RestorePhase, RestoreTarget
+from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.spec.preview import READ_ONLY, is_allowed
@@ -17,16 +16,17 @@ from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import volume_name_problem
 from skep.errors import invalid_field
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
-from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.restores.core import lost, outcomes
-from skep.manager.operations.restores.core.placement import get_volume, place
+from skep.manager.operations.core.step import NewId, Step, list_states
+from skep.manager.operations.restores.core import admission, lost, outcomes, startup
+from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.operations.restores.core.selection import build_part, count_copies, select_backup
-from skep.manager.operations.restores.core.steps import check_holds, check_runs
+from skep.manager.operations.restores.core.steps import check_holds
 from skep.manager.orchestration.services.previews import find_offers
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.ownership import Owners, denied, describe_limits
+from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
@@ -35,72 +35,70 @@ ACTIVE_LIMIT = 4
 CHECK_LIMIT = 8192
 
 
-def restore_backup(
-    tx: Transaction, request: RestoreBackupRequest, new_id: Callable[[], str]
-) -> Restore:
+def restore_backup(tx: Transaction, request: RestoreBackupRequest, new_id: NewId) -> Operation:
     """Start a restore or a verification.
 
     Raises:
         Rejected: The request is invalid.
         CallError: There is no usable backup, the caller may not access it or its target, or the
-            restore cannot start now.
+            restore cannot work.
     """
     _check_request(request)
     user = permissions.limited_user(tx, tx.caller)
     backup = select_backup(tx, _find_series(tx, request, user), request)
-    step = Transaction(tx, tx.now_ns)
-    step.caller = tx.caller
-    restore = launch(step, _create(step, request, backup, new_id()), request.node, new_id)
+    attempt = Transaction(tx, tx.now_ns)
+    attempt.caller = tx.caller
+    operation = launch(_create(attempt, request, backup, new_id), request.node)
     if not request.dry_run:
-        tx.merge(step)
-    return restore
+        tx.merge(attempt)
+    return operation
 
 
-def launch(tx: Transaction, restore: Restore, node: str, new_id: Callable[[], str]) -> Restore:
+def launch(step: Step[Restore], node: str) -> Operation:
     """Authorize and place a new restore, and try its later steps so that it is rejected early."""
+    tx, author = step.tx, step.operation.author
     user = permissions.limited_user(tx, tx.caller)
-    active = [row for row in tx.all(Restore) if not row.is_finished and row.id != restore.id]
+    active = [(row, state) for row, state in list_states(tx, Restore) if row.id != step.id]
     if user is not None:
-        for part in restore.parts:
+        for part in step.state.parts:
             permissions.check_volume(tx, user, get_volume(tx, part))
             _check_source(tx, part)
-        if sum(row.author == restore.author for row in active) >= ACTIVE_LIMIT:
+        if sum(row.author == author for row, _ in active) >= ACTIVE_LIMIT:
             raise failed_precondition(
-                f"{restore.author} already has {ACTIVE_LIMIT} active restores; wait for one to "
-                "finish"
+                f"{author} already has {ACTIVE_LIMIT} active restores; wait for one to finish"
             )
-    names = {part.volume for part in restore.parts}
-    for other in active:
-        if busy := names.intersection(part.volume for part in other.parts):
+    for row, other in active:
+        if names := _find_duplicates(tx, step.state, row, other):
             raise failed_precondition(
-                f"volume {min(busy)} is already being restored; wait, or run 'skep backup cancel "
-                f"{other.id}'"
+                f"volume {min(names)} is already being restored; wait, or run 'skep operation "
+                f"cancel {row.id}'"
             )
-    restore = place(tx, replace(restore, node_id=find(tx, Node, node).id) if node else restore)
-    check_runs(tx, restore, new_id)
-    if restore.target is RestoreTarget.EXISTING:
-        trial = Transaction(tx, tx.now_ns)
-        restore = outcomes.hold_users(trial, restore)
-        check_holds(trial, restore)
-        tx.update(restore)
-    return restore
+    if node:
+        step.update(requested_node_id=find(tx, Node, node).id)
+    node_id, wait = choose_node(step)
+    step.update(node_id=node_id)
+    if step.state.target is RestoreTarget.EXISTING:
+        if blocker := outcomes.find_hold_blocker(step):
+            raise failed_precondition(blocker.detail)
+        volume = get_volume(tx, step.state.parts[0])
+        services = holds.list_affected(tx, volume, startup.get_held_node(volume, step.state))
+        step.update(services=tuple(sorted(service.name for service in services)))
+        check_holds(step, services)
+    admission.start_on(step, node_id, wait)
+    if step.phase is OperationPhase.QUEUED:
+        admission.check_runs(step)
+    return step.operation
 
 
-def cancel_restore(tx: Transaction, request: CancelRestoreRequest) -> Restore:
-    """Cancel a restore. Raises CallError if it does not exist or can no longer be reverted."""
-    restore = find(tx, Restore, request.ref)
-    node = tx.get(Node, restore.node_id or "")
-    if restore.phase is RestorePhase.COMMITTING and node and node.state is NodeState.DOWN:
-        # The restore's lock would otherwise prevent a recovery on another node.
-        outcomes.abandon(tx, restore, "it went down after the restore had succeeded")
-    elif restore.is_finished or restore.phase is RestorePhase.COMMITTING:
-        result = "failed" if restore.error else "succeeded"
-        raise failed_precondition(f"restore {restore.id} has already {result}")
-    elif restore.phase is not RestorePhase.REVERTING:
-        outcomes.fail(tx, restore, f"canceled by {author_of(tx)}")
-    elif request.force:
-        outcomes.abandon(tx, restore, "the restore was canceled with --force")
-    return find(tx, Restore, restore.id)
+def _find_duplicates(view: View, restore: Restore, row: Operation, other: Restore) -> set[str]:
+    """Return the volumes for which a new restore would only repeat the work of another one."""
+    if restore.target is not RestoreTarget.LOST:
+        return {part.volume for part in restore.parts} & {part.volume for part in other.parts}
+    is_unplaced = row.waiting_for is not None and row.waiting_for.reason is WaitReason.PLACEMENT
+    if other.target is not RestoreTarget.LOST or is_unplaced or outcomes.is_node_down(view, other):
+        return set()
+    copies = {(part.volume, part.lost_node) for part in other.parts}
+    return {part.volume for part in restore.parts if (part.volume, part.lost_node) in copies}
 
 
 def _check_source(view: View, part: RestorePart) -> None:
@@ -164,9 +162,12 @@ def _get_preview(view: View, request: RestoreBackupRequest, user: User | None) -
     return stack
 
 
-def _create(tx: Transaction, request: RestoreBackupRequest, backup: Backup, id_: str) -> Restore:
+def _create(
+    tx: Transaction, request: RestoreBackupRequest, backup: Backup, new_id: NewId
+) -> Step[Restore]:
     series, volume = find(tx, BackupSeries, backup.series_id), tx.named(Volume, request.volume)
-    part, node_id = build_part(tx, backup, request.volume, ()), None
+    id_, node_id = new_id(), None
+    part = build_part(tx, backup, volume or Volume(id=VolumeId(id_), name=request.volume), ())
     if request.verify:
         target, name = RestoreTarget.SCRATCH, f"{series.stack or 'skep'}_verify-{id_}"
         volume = Volume(id=VolumeId(id_), name=name, stack=series.stack)
@@ -178,24 +179,18 @@ def _create(tx: Transaction, request: RestoreBackupRequest, backup: Backup, id_:
             volume, series = _map_to_preview(tx, _get_preview(tx, request, None), volume, series)
             part = replace(part, service=series.service)
         if (copy := _find_lost_copy(tx, volume, series)) is not None:
-            return lost.start_restore(tx, id_, [(copy, backup)])
+            return lost.start_restore(tx, [(copy, backup)], new_id)
         target, node_id = RestoreTarget.EXISTING, _find_node(tx, volume, series, request.node)
         slots = [(at.service_name, at.slot) for at in volume.locations if at.node_id == node_id]
-        part = build_part(tx, backup, volume.name, slots or [(part.service, part.slot)])
-        partial = volume.partly_restored_on
-        part = replace(part, was_partial=node_id in partial if node_id else bool(partial))
+        part = build_part(tx, backup, volume, slots or [(part.service, part.slot)])
     restore = Restore(
-        id=id_,
         target=target,
-        parts=(replace(part, volume=volume.name),),
-        stack=volume.stack,
-        author=author_of(tx),
+        parts=(replace(part, volume=volume.name, volume_id=volume.id),),
         node_id=node_id,
         check=(request.check or _get_default_check(tx, part)) if request.verify else "",
         ignore_budget=request.ignore_budget,
     )
-    tx.create(restore)
-    return restore
+    return admission.enqueue(tx, id_, restore, new_id)
 
 
 def _get_default_check(view: View, part: RestorePart) -> str:

@@ -6,7 +6,7 @@ can therefore reach a database while its dump is loading, and a crash is never h
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
@@ -22,6 +22,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.resources.core import quotas
@@ -87,21 +88,20 @@ def _get_service(view: View, part: RestorePart) -> Service:
     return service
 
 
-def start_run(
-    tx: Transaction, restore: Restore, part: RestorePart, new_id: Callable[[], str]
-) -> Restore:
-    """Create a part's run on behalf of the restore's author, and return the updated restore.
+def start_run(step: Step[Restore], part: RestorePart) -> None:
+    """Create a part's run on behalf of the restore's author.
 
     Raises:
         CallError: The service cannot load the part, or the author's permissions or quota do not
             allow the run. Nothing is written.
     """
+    tx, restore = step.tx, step.state
     parent = _get_service(tx, part)
     command = get_load_command(tx, part) if part.is_dump else ""
-    step = Transaction(tx, tx.now_ns)
-    user = permissions.limited_user(tx, act_for(step, restore.author))
+    attempt = Transaction(tx, tx.now_ns)
+    user = permissions.limited_user(tx, act_for(attempt, step.operation.author))
     request = StartOneOffRequest(request_id="", ref=parent.id, spec=OneOffSpec(entrypoint=_IDLE))
-    run = create_run(step, request, new_id)
+    run = create_run(attempt, request, step.new_id)
     task = replace(run.task, slot=part.slot or run.task.slot, pinned_node_id=None)
     isolated = _isolate(parent.spec.task.run, run.service.spec.task, restore, part)
     mounts = tuple(_select_mounts(tx, restore, part, task, isolated.run))
@@ -112,15 +112,15 @@ def start_run(
         )
     isolated = replace(isolated, run=replace(isolated.run, mounts=mounts))
     spec = replace(run.service.spec, task=isolated)
-    one_off = replace(run.one_off, restore_id=restore.id)
-    step.update(replace(run.service, spec=spec, one_off=one_off))
-    step.update(replace(find(step, Revision, revision_id(run.service.id, 1)), spec=spec))
-    step.update(task)
-    writes.check_writes(step, user, None if user is None else quotas.count_usage(tx, user))
-    quotas.set_owner(step, "" if user is None else user.id)
-    tx.caller = step.caller
-    tx.merge(step)
-    return replace(restore, run_id=run.service.id, load_command=command, is_load_started=False)
+    one_off = replace(run.one_off, restore_id=step.id)
+    attempt.update(replace(run.service, spec=spec, one_off=one_off))
+    attempt.update(replace(find(attempt, Revision, revision_id(run.service.id, 1)), spec=spec))
+    attempt.update(task)
+    writes.check_writes(attempt, user, None if user is None else quotas.count_usage(tx, user))
+    quotas.set_owner(attempt, "" if user is None else user.id)
+    tx.caller = attempt.caller
+    tx.merge(attempt)
+    step.update(run_id=run.service.id, load_command=command, is_load_started=False)
 
 
 def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestorePart) -> TaskSpec:

@@ -86,7 +86,7 @@ def check_usable(view: View, backup: Backup) -> None:
         )
 
 
-def build_part(view: View, backup: Backup, volume: str, slots: Sequence[Slot]) -> RestorePart:
+def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]) -> RestorePart:
     """Return the part that restores a backup for one of the slots that use a volume."""
     series = find(view, BackupSeries, backup.series_id)
     original = (series.service, series.slot)
@@ -97,10 +97,11 @@ def build_part(view: View, backup: Backup, volume: str, slots: Sequence[Slot]) -
         return service is None, slot != original, not can_load
 
     name, slot = min((slot for slot in slots if slot[0]), key=rank, default=original)
-    service, row = view.named(Service, name), view.named(Volume, volume)
-    engines = (place.engine for place in (row.locations if row else ()) if place.engine)
+    service = view.named(Service, name)
+    engines = (place.engine for place in volume.locations if place.engine)
     return RestorePart(
-        volume=volume,
+        volume=volume.name,
+        volume_id=volume.id,
         backup_id=backup.id,
         taken_at_ns=backup.taken_at_ns,
         is_dump=backup.kind is BackupKind.DUMP,
@@ -108,7 +109,7 @@ def build_part(view: View, backup: Backup, volume: str, slots: Sequence[Slot]) -
         engine=service.spec.task.engine if service else next(engines, _default_engine(view)),
         service=name,
         slot=slot,
-        replaces=volume,
+        replaces=volume.name,
     )
 
 

@@ -9,6 +9,7 @@ from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.status import service_view
@@ -54,18 +55,19 @@ def list_failed_names(view: View, restore: Restore) -> set[str]:
     }
 
 
-def find_starting_service(view: View, restore: Restore, now_ns: int) -> str:
+def find_starting_service(step: Step[Restore]) -> str:
     """Return the name of a user of the restored volume that is not stable yet, or "".
 
     Raises:
         CallError: A service keeps failing, or has not become healthy in time.
     """
+    view, restore = step.tx, step.state
     volume = get_volume(view, restore.parts[0])
     node_id = get_held_node(volume, restore)
     users = [task for task in holds.find_users(view, volume, node_id) if task.is_wanted]
     # If a quota keeps a service from waking, it remains unconfirmed, and the previous files stay.
     waking = list_sleeper_names(view, restore).intersection(restore.unconfirmed)
-    starting = min(waking) if waking and now_ns - restore.phase_at_ns <= WAKE_LIMIT_NS else ""
+    starting = min(waking) if waking and step.elapsed_ns <= WAKE_LIMIT_NS else ""
     for name in volume_views(view, [volume])[0].services:
         service = view.named(Service, name)
         if service is None or service.spec.mode.is_job:
@@ -78,17 +80,18 @@ def find_starting_service(view: View, restore: Restore, now_ns: int) -> str:
             task
             for task in view.tasks_of_service(service.id)
             if task.status.state in (TaskState.FAILED, TaskState.REJECTED)
-            and (task.finished_at_ns or 0) > restore.phase_at_ns
+            and (task.finished_at_ns or 0) > step.operation.phase_started_at_ns
             and node_id in (None, task.node_id)
         ]
-        if not _is_stable(service, tasks, failed, restore, now_ns):
+        if not _is_stable(step, service, tasks, failed):
             starting = name
     return starting
 
 
 def _is_stable(
-    service: Service, tasks: list[Task], failed: list[Task], restore: Restore, now_ns: int
+    step: Step[Restore], service: Service, tasks: list[Task], failed: list[Task]
 ) -> bool:
+    now_ns = step.tx.now_ns
     if any(task.lost_at_ns is not None for task in tasks):
         # The task may be serving clients, whose writes a revert would discard.
         return False
@@ -102,6 +105,6 @@ def _is_stable(
                 f"{last.name} failed with the restored data: {last.status.error}"
             )
     limit_ns = START_LIMIT_NS + service.spec.task.run.start_bound_ns
-    if tasks and now_ns - restore.phase_at_ns > limit_ns:
+    if tasks and step.elapsed_ns > limit_ns:
         raise failed_precondition(f"{service.name} did not become healthy with the restored data")
     return not (tasks or failed or service.holds)

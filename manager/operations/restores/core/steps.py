@@ -1,52 +1,72 @@
 """The state machine of a restore.
 
-`advance` makes the transitions that depend only on the database. `find_work` returns the job that
+`advance` makes the transitions that depend only on the database. `find_job` returns the job that
 the node must run next, and `record_result` stores its result. All state is in the row, so a new
 leader continues with the same job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
-from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
+from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
+from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.rows.states import TaskState
-from skep.errors import CallError
+from skep.explain.operations import describe_wait
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
-from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import mark_damaged
-from skep.manager.operations.restores.core import outcomes, runs, startup
-from skep.manager.operations.restores.core.outcomes import TEXT_LIMIT, enter, has_displaced_data
-from skep.manager.operations.restores.core.placement import get_volume, place
+from skep.manager.operations.core.step import TEXT_LIMIT, Step, list_states
+from skep.manager.operations.restores.core import admission, outcomes, runs, startup
+from skep.manager.operations.restores.core.outcomes import enter, is_node_down
+from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core.find import find
 
-NewId = Callable[[], str]
+PHASES = (
+    OperationPhase.QUEUED,
+    OperationPhase.STAGING,
+    OperationPhase.STOPPING,
+    OperationPhase.SWAPPING,
+    OperationPhase.PREPARING,
+    OperationPhase.LOADING,
+    OperationPhase.CHECKING,
+    OperationPhase.FLUSHING,
+    OperationPhase.STARTING,
+    OperationPhase.COMMITTING,
+)
+"""Files are staged while the services keep running. From PREPARING to FLUSHING, a one-off run loads
+a dump or executes a check. A failure before COMMITTING leads to REVERTING.
+"""
 
 # How long services may take to stop, and a run may take to pull its image and become healthy.
 WAIT_LIMIT_NS = 900 * SECOND_NS
 # The exit code of a task that did not stop within its grace period.
 KILLED = 137
+# Concurrent downloads per node. Each restic process takes about 100 MB of memory.
+DOWNLOADS_LIMIT = 2
+# How long a phase that waits for tasks checks them frequently.
+URGENT_NS = 30 * SECOND_NS
 
 _FILE_PHASES = (
-    RestorePhase.STAGING,
-    RestorePhase.SWAPPING,
-    RestorePhase.COMMITTING,
-    RestorePhase.REVERTING,
+    OperationPhase.STAGING,
+    OperationPhase.SWAPPING,
+    OperationPhase.COMMITTING,
+    OperationPhase.REVERTING,
 )
-_CLEANUP_PHASES = (RestorePhase.COMMITTING, RestorePhase.REVERTING)
+_CLEANUP_PHASES = (OperationPhase.COMMITTING, OperationPhase.REVERTING)
 
 
 class Work(NamedTuple):
     """Identifies a job of a restore."""
 
-    phase: RestorePhase
+    phase: OperationPhase
     part_index: int
 
 
@@ -59,110 +79,124 @@ class JobResult(NamedTuple):
     is_corrupt: bool = False
     """Whether the node reports that the backup is corrupt."""
     output: str = ""
+    warning: str = ""
 
 
-def advance(tx: Transaction, restore_id: str, new_id: NewId) -> None:
-    """Make the next transition of a restore, if one is due."""
-    restore = tx.get(Restore, restore_id)
-    if restore is None or restore.is_finished:
-        return
-    if restore.node_id is not None and tx.get(Node, restore.node_id) is None:
-        cause = "" if restore.phase is RestorePhase.COMMITTING else "the node was removed"
-        outcomes.abandon(tx, replace(restore, error=restore.error or cause), "it was removed")
-        return
-    step = Transaction(tx, tx.now_ns)
-    try:
-        _TRANSITIONS[restore.phase](step, restore, new_id)
-    except CallError as error:
-        outcomes.fail(tx, restore, error.message)
+def advance(step: Step[Restore]) -> None:
+    """Make the next transition of a restore, if one is due. Raises CallError if it has failed."""
+    if step.phase is OperationPhase.QUEUED:
+        admission.dequeue(step)
+    elif step.tx.get(Node, step.state.node_id or "") is None:
+        if step.phase is not OperationPhase.COMMITTING:
+            step.write(error=step.operation.error or "the node was removed")
+        outcomes.abandon(step, "it was removed")
     else:
-        tx.caller = step.caller
-        tx.merge(step)
+        _TRANSITIONS[step.phase](step)
 
 
-def find_work(view: View, restore: Restore) -> Work | None:
+def find_job(step: Step[Restore]) -> Work | None:
     """Return the job that a restore is waiting for, if any."""
-    if restore.phase is RestorePhase.REVERTING and _find_writer(view, restore):
+    phase, restore = step.phase, step.state
+    if phase is OperationPhase.REVERTING and _find_writer(step):
         return None
-    is_command = restore.phase in (RestorePhase.LOADING, RestorePhase.CHECKING)
-    if is_command or (restore.phase in _FILE_PHASES and _has_parts_left(restore)):
-        return Work(restore.phase, restore.part_index)
+    if phase is OperationPhase.STAGING and not _can_download(step):
+        return None
+    is_command = phase in (OperationPhase.LOADING, OperationPhase.CHECKING)
+    if is_command or (phase in _FILE_PHASES and _has_parts_left(restore)):
+        return Work(phase, restore.part_index)
     return None
 
 
-def claim_load(tx: Transaction, restore_id: str) -> bool:
+def is_urgent(step: Step[Restore]) -> bool:
+    """Return whether a restore has recently started to wait for tasks."""
+    has_started = step.phase is not OperationPhase.QUEUED
+    return has_started and step.elapsed_ns < URGENT_NS and find_job(step) is None
+
+
+def start_load(step: Step[Restore]) -> bool:
     """Return whether the current dump may be sent. If it was sent before, fail the restore."""
-    restore = tx.get(Restore, restore_id)
-    if restore is None or restore.phase is not RestorePhase.LOADING:
+    if step.state.is_load_started:
+        outcomes.revert(step, "loading the dump was interrupted; run the command again")
         return False
-    if restore.is_load_started:
-        outcomes.fail(tx, restore, "loading the dump was interrupted; run the command again")
-    else:
-        tx.update(replace(restore, is_load_started=True))
-    return not restore.is_load_started
+    step.update(is_load_started=True)
+    return True
 
 
-def record_result(tx: Transaction, restore_id: str, work: Work, result: JobResult) -> None:
-    """Store the result of a job, unless the restore is no longer waiting for it."""
-    restore = tx.get(Restore, restore_id)
-    if restore is None or Work(restore.phase, restore.part_index) != work:
-        return
-    restore = replace(restore, output=(restore.output + result.output)[-TEXT_LIMIT:])
-    if result.error:
-        _record_failure(tx, restore, result)
-    elif restore.phase in _FILE_PHASES:
-        tx.update(replace(restore, part_index=restore.part_index + 1, message=""))
-    elif restore.phase is RestorePhase.LOADING and restore.check:
-        enter(tx, restore, RestorePhase.CHECKING, restore.part_index)
-    else:
-        enter(tx, restore, RestorePhase.FLUSHING, restore.part_index)
-
-
-def _record_failure(tx: Transaction, restore: Restore, result: JobResult) -> None:
+def record_result(step: Step[Restore], result: JobResult) -> None:
+    """Store the result of the current job."""
+    restore = step.state
+    step.update(output=(restore.output + result.output)[-TEXT_LIMIT:])
+    outcomes.warn(step, result.warning)
     if result.is_corrupt:
-        mark_damaged(tx, restore.parts[restore.part_index].backup_id)
-    must_succeed = restore.phase is RestorePhase.REVERTING and has_displaced_data(restore)
-    if result.is_interrupted or must_succeed:
-        _wait(tx, restore, f"retrying: {result.error}")
-    elif restore.phase in _CLEANUP_PHASES:
-        outcomes.abandon(tx, restore, result.error)
+        mark_damaged(step.tx, restore.parts[restore.part_index].backup_id)
+    if result.is_interrupted:
+        _wait(step, OperationWait(reason=WaitReason.RETRY, detail=result.error))
+    elif result.error:
+        fail(step, result.error)
+    elif step.phase in _FILE_PHASES:
+        step.update(part_index=restore.part_index + 1)
+        _wait(step, None)
+    elif step.phase is OperationPhase.LOADING and restore.check:
+        enter(step, OperationPhase.CHECKING, restore.part_index)
     else:
-        outcomes.fail(tx, restore, result.error)
+        enter(step, OperationPhase.FLUSHING, restore.part_index)
 
 
-def check_runs(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    """Raise CallError if a run that a placed restore needs could not be created now."""
-    for part in restore.parts:
-        if runs.needs_run(restore, part):
-            runs.start_run(Transaction(tx, tx.now_ns), restore, part, new_id)
+def fail(step: Step[Restore], error: str) -> None:
+    """Respond to an error. Putting the previous data back is retried until it succeeds."""
+    if step.phase is OperationPhase.REVERTING and step.state.has_displaced_data:
+        _wait(step, OperationWait(reason=WaitReason.RETRY, detail=error))
+    elif step.phase in _CLEANUP_PHASES:
+        outcomes.abandon(step, error)
+    else:
+        outcomes.revert(step, error)
 
 
-def check_holds(tx: Transaction, restore: Restore) -> None:
-    """Raise CallError unless a restore's author may now stop the services that it holds."""
-    user = permissions.limited_user(tx, act_for(Transaction(tx, tx.now_ns), restore.author))
+def check_holds(step: Step[Restore], services: Iterable[Service]) -> None:
+    """Raise CallError unless a restore's author may now stop these services."""
+    tx = step.tx
+    user = permissions.limited_user(tx, act_for(Transaction(tx, tx.now_ns), step.operation.author))
     if user is not None:
-        permissions.check_rows(tx, user, holds.held_services(tx, restore.id))
+        permissions.check_rows(tx, user, services)
 
 
-def _wait(tx: Transaction, restore: Restore, message: str) -> None:
-    if restore.message != message[:TEXT_LIMIT]:
-        tx.update(replace(restore, message=message[:TEXT_LIMIT]))
+def _wait(step: Step[Restore], wait: OperationWait | None) -> None:
+    """Record a wait. If the node is down, that is the cause, and a recovery may cancel it."""
+    if is_node_down(step.tx, step.state):
+        name = find(step.tx, Node, step.state.node_id or "").name
+        wait = OperationWait(reason=WaitReason.NODE, subject=name)
+    step.wait(wait)
+
+
+def _await_job(step: Step[Restore]) -> None:
+    wait = step.operation.waiting_for
+    _wait(step, wait if wait is not None and wait.reason is WaitReason.RETRY else None)
 
 
 def _has_parts_left(restore: Restore) -> bool:
     return any(part.backup_id for part in restore.parts[restore.part_index :])
 
 
-def _is_overdue(tx: Transaction, restore: Restore) -> bool:
-    return tx.now_ns - restore.phase_at_ns > WAIT_LIMIT_NS
+def _is_overdue(step: Step[Restore]) -> bool:
+    return step.elapsed_ns > WAIT_LIMIT_NS
 
 
-def _find_writer(view: View, restore: Restore) -> str:
+def _can_download(step: Step[Restore]) -> bool:
+    staging = sorted(
+        (row.phase_started_at_ns, row.id)
+        for row, other in list_states(step.tx, Restore)
+        if row.phase is OperationPhase.STAGING and other.node_id == step.state.node_id
+    )
+    return any(operation_id == step.id for _, operation_id in staging[:DOWNLOADS_LIMIT])
+
+
+def _find_writer(step: Step[Restore]) -> str:
     """Return the name of a task that must exit before files are replaced, or ""."""
+    view, restore = step.tx, step.state
     task = runs.get_task(view, restore)
     tasks = [task] if task is not None and not task.is_terminal else []
-    if restore.phase is RestorePhase.STOPPING or has_displaced_data(restore):
-        tasks += holds.running_tasks(view, restore.id)
+    if step.phase is OperationPhase.STOPPING or restore.has_displaced_data:
+        tasks += holds.running_tasks(view, step.id)
         if restore.target is RestoreTarget.EXISTING:
             # A task on an unreachable node may still be writing.
             volume = get_volume(view, restore.parts[0])
@@ -170,59 +204,89 @@ def _find_writer(view: View, restore: Restore) -> str:
     return min((task.name for task in tasks if task.node_id is not None), default="")
 
 
-def _place(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    for part in restore.parts:
-        if not any(lost.node_name == part.lost_node for lost in get_volume(tx, part).lost):
-            raise failed_precondition(f"volume {part.volume} has been recovered in another way")
-    attempt = Transaction(tx, tx.now_ns)
-    try:
-        placed = place(attempt, restore)
-    except CallError as error:
-        _wait(tx, restore, error.message)
+def _finish_staging(step: Step[Restore]) -> None:
+    if not _has_parts_left(step.state):
+        enter(step, OperationPhase.STOPPING)
+        if step.state.target is RestoreTarget.EXISTING:
+            _hold_users(step)
+    elif _can_download(step):
+        _await_job(step)
     else:
-        check_runs(attempt, placed, new_id)
-        tx.merge(attempt)
+        _wait(step, OperationWait(reason=WaitReason.CAPACITY, subject="downloads on its node"))
 
 
-def _finish_staging(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    if not _has_parts_left(restore):
-        if restore.target is RestoreTarget.EXISTING:
-            restore = outcomes.hold_users(tx, restore)
-            users = startup.list_user_names(tx, restore) | startup.list_failed_names(tx, restore)
-            users |= startup.list_sleeper_names(tx, restore)
-            restore = replace(restore, unconfirmed=tuple(sorted(users)))
-            check_holds(tx, restore)
-        enter(tx, restore, RestorePhase.STOPPING)
+def _hold_users(step: Step[Restore]) -> None:
+    """Stop the users of an existing volume, or wait until that is allowed."""
+    tx, part, node_id = step.tx, step.state.parts[0], step.state.node_id
+    if admission.locate_copy(tx, step.state) != node_id:
+        raise failed_precondition(f"volume {part.volume} was recovered on another node")
+    if blocker := outcomes.find_hold_blocker(step):
+        _wait_to_stop(step, replace(blocker, is_preemptible=True))
+        return
+    outcomes.hold_users(step)
+    services = holds.held_services(tx, step.id)
+    check_holds(step, services)
+    step.update(services=tuple(sorted(service.name for service in services)))
+    users = startup.list_user_names(tx, step.state) | startup.list_failed_names(tx, step.state)
+    users |= startup.list_sleeper_names(tx, step.state)
+    step.update(unconfirmed=tuple(sorted(users)))
+    step.enter(OperationPhase.STOPPING)
 
 
-def _await_stop(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    if not (name := _find_writer(tx, restore)):
-        enter(tx, replace(restore, is_swapped=True), RestorePhase.SWAPPING)
-    elif _is_overdue(tx, restore):
-        raise failed_precondition(f"{name} did not stop in time")
+def _await_stop(step: Step[Restore]) -> None:
+    tx, restore = step.tx, step.state
+    is_in_place, volume = restore.target is RestoreTarget.EXISTING, get_volume(tx, restore.parts[0])
+    if is_in_place and not (volume.lock and volume.lock.is_held):
+        if step.operation.waiting_for is None:
+            # Another operation has borrowed the volume, and may have deleted the staged files.
+            enter(step, OperationPhase.STAGING)
+        else:
+            _hold_users(step)
+    elif name := _find_writer(step):
+        wait = OperationWait(reason=WaitReason.TASK_EXIT, subject=name)
+        budgets = (service.budget_wait for service in holds.held_services(tx, step.id))
+        if is_in_place and (budget := next(filter(None, budgets), "")):
+            wait = OperationWait(reason=WaitReason.BUDGET, detail=budget, is_preemptible=True)
+        _wait_to_stop(step, wait)
     else:
-        _wait(tx, restore, f"waiting for {name} to exit")
+        if is_in_place:
+            partial = volume.partly_restored_on
+            was_partial = restore.node_id in partial if volume.locations else bool(partial)
+            step.update(parts=(replace(restore.parts[0], was_partial=was_partial),))
+        step.update(is_swapped=True)
+        enter(step, OperationPhase.SWAPPING)
 
 
-def _finish_swapping(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    if not _has_parts_left(restore):
-        _start_next_run(tx, restore, 0, new_id)
+def _wait_to_stop(step: Step[Restore], wait: OperationWait) -> None:
+    if _is_overdue(step):
+        raise failed_precondition(f"the services did not stop in time: {describe_wait(wait)}")
+    _wait(step, wait)
 
 
-def _start_next_run(tx: Transaction, restore: Restore, first: int, new_id: NewId) -> None:
+def _finish_swapping(step: Step[Restore]) -> None:
+    if _has_parts_left(step.state):
+        _await_job(step)
+    else:
+        _start_next_run(step, 0)
+
+
+def _start_next_run(step: Step[Restore], first: int) -> None:
     """Start the run of the next part that needs one, or else put the data to use."""
+    restore = step.state
     for index, part in enumerate(restore.parts[first:], first):
         if runs.needs_run(restore, part):
-            enter(tx, runs.start_run(tx, restore, part, new_id), RestorePhase.PREPARING, index)
+            runs.start_run(step, part)
+            enter(step, OperationPhase.PREPARING, index)
             return
     if restore.target is not RestoreTarget.SCRATCH:
-        outcomes.activate(tx, restore)
+        outcomes.activate(step)
     is_in_place = restore.target is RestoreTarget.EXISTING
-    enter(tx, restore, RestorePhase.STARTING if is_in_place else RestorePhase.COMMITTING)
+    enter(step, OperationPhase.STARTING if is_in_place else OperationPhase.COMMITTING)
 
 
-def _watch_run(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    task, run = runs.get_task(tx, restore), tx.get(Service, restore.run_id)
+def _watch_run(step: Step[Restore]) -> None:
+    restore = step.state
+    task, run = runs.get_task(step.tx, restore), step.tx.get(Service, restore.run_id)
     part = restore.parts[restore.part_index]
     subject = f"the temporary task of {part.service}"
     if task is None or run is None or run.one_off is None:
@@ -230,22 +294,25 @@ def _watch_run(tx: Transaction, restore: Restore, new_id: NewId) -> None:
     if task.is_terminal or not task.is_wanted:
         reason = run.one_off.failure or task.status.error or "it exited"
         raise failed_precondition(f"{subject} failed: {reason}")
-    if restore.phase is not RestorePhase.PREPARING:
-        return
-    if task.status.is_available:
-        phase = RestorePhase.LOADING if part.is_dump else RestorePhase.CHECKING
-        enter(tx, restore, phase, restore.part_index)
-    elif _is_overdue(tx, restore):
+    if step.phase is not OperationPhase.PREPARING:
+        _await_job(step)
+    elif task.status.is_available:
+        phase = OperationPhase.LOADING if part.is_dump else OperationPhase.CHECKING
+        enter(step, phase, restore.part_index)
+    elif _is_overdue(step):
         raise failed_precondition(f"{subject} did not become healthy in time")
     else:
-        _wait(tx, restore, f"waiting for {run.name} to become healthy")
+        _wait(step, OperationWait(reason=WaitReason.TASK_HEALTH, subject=run.name))
 
 
-def _await_flush(tx: Transaction, restore: Restore, new_id: NewId) -> None:
+def _await_flush(step: Step[Restore]) -> None:
+    tx, restore = step.tx, step.state
     task, name = runs.get_task(tx, restore), restore.parts[restore.part_index].service
     if not runs.stop_run(tx, restore):
-        if _is_overdue(tx, restore) and _is_node_down(tx, restore):
+        if _is_overdue(step) and is_node_down(tx, restore):
             raise failed_precondition("the node is down")
+        subject = f"the temporary task of {name}"
+        _wait(step, OperationWait(reason=WaitReason.TASK_EXIT, subject=subject))
         return
     is_clean = (
         task is not None
@@ -258,53 +325,53 @@ def _await_flush(tx: Transaction, restore: Restore, new_id: NewId) -> None:
             "incomplete; check its stop_signal and stop_grace_period"
         )
     runs.remove_run(tx, restore)
-    _start_next_run(tx, restore, restore.part_index + 1, new_id)
+    _start_next_run(step, restore.part_index + 1)
 
 
-def _await_start(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    if _is_node_down(tx, restore):
-        _wait(tx, restore, "the node is down")
-    elif name := startup.find_starting_service(tx, restore, tx.now_ns):
-        _wait(tx, restore, f"waiting for {name} to become healthy")
+def _await_start(step: Step[Restore]) -> None:
+    tx, restore = step.tx, step.state
+    if is_node_down(tx, restore):
+        _wait(step, None)
+    elif name := startup.find_starting_service(step):
+        _wait(step, OperationWait(reason=WaitReason.TASK_HEALTH, subject=name))
     else:
         gone = tuple(sorted(set(restore.unconfirmed) - startup.list_user_names(tx, restore)))
         if gone:
-            note = f"{gone[0]} stopped before it was healthy with the restored data\n"
-            restore = replace(restore, output=restore.output + note)
-        enter(tx, replace(restore, unconfirmed=gone), RestorePhase.COMMITTING)
+            outcomes.warn(step, f"{gone[0]} stopped before it was healthy with the restored data")
+        step.update(unconfirmed=gone)
+        enter(step, OperationPhase.COMMITTING)
 
 
-def _finish_commit(tx: Transaction, restore: Restore, new_id: NewId) -> None:
-    if not _has_parts_left(restore):
-        outcomes.finish(tx, restore)
+def _finish_commit(step: Step[Restore]) -> None:
+    if _has_parts_left(step.state):
+        _await_job(step)
+    else:
+        outcomes.finish(step)
 
 
-def _finish_revert(tx: Transaction, restore: Restore, new_id: NewId) -> None:
+def _finish_revert(step: Step[Restore]) -> None:
+    tx, restore = step.tx, step.state
     runs.stop_run(tx, restore)
-    holds.stop_preview_runs(tx, restore.id)
+    holds.stop_preview_runs(tx, step.id)
     if not _has_parts_left(restore):
-        outcomes.finish(tx, restore)
-    elif _is_node_down(tx, restore) and not has_displaced_data(restore):
-        outcomes.abandon(tx, restore, "it is down")
-    elif name := _find_writer(tx, restore):
-        _wait(tx, restore, f"waiting for {name} to exit")
+        outcomes.finish(step)
+    elif is_node_down(tx, restore) and not restore.has_displaced_data:
+        outcomes.abandon(step, "it is down")
+    elif name := _find_writer(step):
+        _wait(step, OperationWait(reason=WaitReason.TASK_EXIT, subject=name))
+    else:
+        _await_job(step)
 
 
-def _is_node_down(view: View, restore: Restore) -> bool:
-    node = view.get(Node, restore.node_id or "")
-    return node is None or node.state is NodeState.DOWN
-
-
-_TRANSITIONS: Mapping[RestorePhase, Callable[[Transaction, Restore, NewId], None]] = {
-    RestorePhase.PENDING: _place,
-    RestorePhase.STAGING: _finish_staging,
-    RestorePhase.STOPPING: _await_stop,
-    RestorePhase.SWAPPING: _finish_swapping,
-    RestorePhase.PREPARING: _watch_run,
-    RestorePhase.LOADING: _watch_run,
-    RestorePhase.CHECKING: _watch_run,
-    RestorePhase.FLUSHING: _await_flush,
-    RestorePhase.STARTING: _await_start,
-    RestorePhase.COMMITTING: _finish_commit,
-    RestorePhase.REVERTING: _finish_revert,
+_TRANSITIONS: Mapping[OperationPhase, Callable[[Step[Restore]], None]] = {
+    OperationPhase.STAGING: _finish_staging,
+    OperationPhase.STOPPING: _await_stop,
+    OperationPhase.SWAPPING: _finish_swapping,
+    OperationPhase.PREPARING: _watch_run,
+    OperationPhase.LOADING: _watch_run,
+    OperationPhase.CHECKING: _watch_run,
+    OperationPhase.FLUSHING: _await_flush,
+    OperationPhase.STARTING: _await_start,
+    OperationPhase.COMMITTING: _finish_commit,
+    OperationPhase.REVERTING: _finish_revert,
 }

@@ -43,6 +43,7 @@ from skep.manager.orchestration.identity.core.joining import (
     validate_node_name,
 )
 from skep.manager.orchestration.mesh import without_foreign_key
+from skep.manager.orchestration.pause import inherit_labels
 from skep.manager.orchestration.upgrades import shorten_lease
 
 _NETPROXY_ATTRIBUTES = (
@@ -260,6 +261,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         runs_tasks=True,
         upgrade=shorten_lease(node.upgrade, description, tx.now_ns),
     )
+    changed = inherit_labels(tx, changed)
     if node.reboot is not None and node.is_rebooting:
         # The node may have missed the order, and a reboot may no longer be safe.
         changed = replace(changed, reboot=replace(node.reboot, is_suspended=True))

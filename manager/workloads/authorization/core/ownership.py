@@ -21,7 +21,6 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.operations import Operation
-from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.spec.service import PROCESS
@@ -52,7 +51,7 @@ class Owners:
         match row:
             case Stack():
                 return row.name
-            case Config() | Secret() | Operation() | Restore() | Volume():
+            case Config() | Secret() | Operation() | Volume():
                 return row.stack
             case BackupSeries() | Backup():
                 series = (

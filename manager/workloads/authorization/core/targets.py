@@ -40,7 +40,6 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.operations import CancelOperationRequest, Operation
-from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import is_allowed
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -255,7 +254,6 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "SetRegistry": _new_credentials,
         "RemoveRegistry": _removed_credentials,
         "RestoreBackup": _restored,
-        "CancelRestore": _by_ref(Restore),
         "CancelOperation": _canceled,
         "RecoverService": _by_ref(Service),
         "CreateVolume": _new_volume,

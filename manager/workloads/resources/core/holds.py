@@ -138,6 +138,13 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
         stop_preview_runs(tx, operation_id)
 
 
+def list_affected(view: View, volume: Volume, node_id: NodeId | None) -> list[Service]:
+    """Return the services that `hold_volume` would stop, including their dependents."""
+    users, sleepers = find_users(view, volume, node_id), find_sleepers(view, volume, node_id)
+    selected = _select_slots(view, users, sleepers, with_dependents=True)
+    return [find(view, Service, service_id) for service_id in selected]
+
+
 def is_in_preview(view: View, service_id: ServiceId, volume: Volume) -> bool:
     """Return whether a service or run belongs to a preview of a volume's stack."""
     stack = view.named(Stack, stack_name(view, view.get(Service, service_id)))

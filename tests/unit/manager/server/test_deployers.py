@@ -54,7 +54,6 @@ from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.restores import (
-    CancelRestoreRequest,
     RecoverServiceRequest,
     RestoreBackupRequest,
 )
@@ -69,7 +68,6 @@ from skep.domain.rows.operations import (
     OperationKind,
     OperationPhase,
 )
-from skep.domain.rows.restores import Restore, RestorePhase, RestoreTarget
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
@@ -108,9 +106,6 @@ BACKUP = Backup(
     repository=RepositoryLocation(destination="nodes", path="volumes/bank"),
     snapshot_id="0" * 64,
     taken_at_ns=1,
-)
-RESTORE = Restore(
-    id="bank-restore", target=RestoreTarget.NEW, parts=(), stack="bank", phase=RestorePhase.FAILED
 )
 OPERATION = Operation(
     id="bank-move",
@@ -202,7 +197,6 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "RunBackup": RunBackupRequest(request_id="", ref="bank"),
                 "RunJob": RunJobRequest(request_id="", ref="bank_job"),
                 "RestoreBackup": RestoreBackupRequest(request_id="", volume="bank_data"),
-                "CancelRestore": CancelRestoreRequest(request_id="", ref=RESTORE.id),
                 "CancelOperation": CancelOperationRequest(request_id="", ref=OPERATION.id),
                 "GetOperation": GetRequest(ref=OPERATION.id),
                 "RecoverService": RecoverServiceRequest(request_id="", ref="bank_web"),
@@ -287,7 +281,7 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             await stage.node.store.update(lambda tx: tx.create(IMAGE))
             await stage.node.store.update(lambda tx: tx.create(BACKUP))
             await stage.node.store.update(lambda tx: tx.create(SERIES))
-            await stage.node.store.update(lambda tx: [*map(tx.create, (RESTORE, OPERATION))])
+            await stage.node.store.update(lambda tx: tx.create(OPERATION))
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
             task = next(iter(tables.tasks_of_service(service.id)))
             requests = attempts(task.id, service.version)

@@ -23,25 +23,36 @@ from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.images import Image, ImageCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Service, Volume, VolumeLocation
-from skep.domain.rows.recovery import ContinueRecoveryRequest, ResumeClusterRequest
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+    OperationPhase,
+    WaitReason,
+)
+from skep.domain.rows.recovery import ContinueRecoveryRequest, Recovery, ResumeClusterRequest
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
 from skep.errors import CallError
+from skep.explain.operations import describe_wait
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations import transitions
+from skep.manager.operations.core.claims import list_active
+from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.recovery.core import progress
 from skep.manager.operations.recovery.core.api import (
     continue_recovery,
-    describe_recovery,
     resume_cluster,
 )
 from skep.manager.operations.recovery.core.database import (
+    OPERATION_ID,
     ClusterBackup,
     build_database,
     resolve_destination,
 )
+from skep.manager.orchestration.pause import inherit_labels, is_cluster_paused
 from skep.manager.workloads.resources.core.find import find
 from tests.unit.manager.build import node, service, service_spec
 
@@ -77,31 +88,57 @@ def restore(*rows: Object, destination: BackupDestination | None = S3) -> Transa
 
 def advance(tx: Transaction, *joining: str) -> None:
     for name in joining:
-        tx.create(node(name))
+        tx.create(inherit_labels(tx, node(name)))
     for _ in range(4):
-        progress.advance(tx, IDS.__next__)
+        for operation in list_active(tx):
+            transitions.advance(Step(tx, operation.id, IDS.__next__))
+
+
+def get_step(tx: Transaction) -> Step[Recovery]:
+    return Step(tx, OPERATION_ID, IDS.__next__)
+
+
+def describe(tx: Transaction) -> str:
+    return describe_wait(get_step(tx).operation.waiting_for)
 
 
 def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
     tx = restore(SETTINGS, node(), service(), VOLUME, SERIES, BACKUP)
     advance(tx, "n1")
-    assert not progress.list_active_restores(tx)
-    assert "1 of 2 are ready" in describe_recovery(tx).pending[0]
+    assert not list(list_states(tx, Restore))
+    assert "1 of 2 are ready" in describe(tx)
     advance(tx, "n2")
-    continue_recovery(tx, RETRY)
+    continue_recovery(tx, RETRY, IDS.__next__)
     advance(tx)
-    assert [row.parts[0].backup_id for row in tx.all(Restore)] == ["b1"]
+    ((child, state),) = list_states(tx, Restore)
+    assert (child.parent_id, state.parts[0].backup_id) == (OPERATION_ID, "b1")
+    assert f"to skip it, run 'skep operation cancel {child.id}'" in describe(tx)
     with pytest.raises(CallError, match="still being restored"):
-        resume_cluster(tx, RESUME)
+        resume_cluster(tx, RESUME, IDS.__next__)
 
 
 def test_a_backup_on_the_old_nodes_is_reported_as_missing() -> None:
     location = replace(LOCATION, destination="nodes", node_id=NodeId("n2"))
     tx = restore(node(), service(), VOLUME, SERIES, replace(BACKUP, repository=location))
     advance(tx, "n1", "n2")
-    status = describe_recovery(tx)
-    assert not status.pending
-    assert "volume data of n1 was not restored" in status.problems[0]
+    assert "volume data of n1 was not restored" in get_step(tx).state.problems[0]
+    operation = get_step(tx).operation
+    assert operation.waiting_for is not None
+    assert (operation.waiting_for.reason, operation.claims) == (WaitReason.USER, ())
+    assert find(tx, Volume, "data").lock is None
+
+
+def test_it_can_be_canceled_only_once_it_holds_no_service() -> None:
+    tx = restore(SETTINGS, node(), service(), VOLUME, SERIES, BACKUP)
+    with pytest.raises(CallError, match="web could then start without"):
+        transitions.cancel(get_step(Transaction(tx, 9)), "admin olga", force=True)
+    advance(tx, "n1", "n2")
+    transitions.cancel(get_step(tx), "admin olga", force=False)
+    assert [row.phase for row in tx.all(Operation)] == [OperationPhase.CANCELED] * 2
+    assert find(tx, Volume, "data").lost
+    retry = continue_recovery(tx, RETRY, IDS.__next__)
+    advance(tx)
+    assert [row.parent_id for row, _ in list_states(tx, Restore)] == [retry.id]
 
 
 def test_a_failed_image_is_reported_and_retried() -> None:
@@ -109,24 +146,30 @@ def test_a_failed_image_is_reported_and_retried() -> None:
     tx = restore(Image(id="web@1", name="web", digest="1", copies=(copy,)), service())
     advance(tx, "n1", "n2")
     assert not find(tx, Service, "web").holds[0].is_released
-    progress.record_image_error(tx, "web@1", "no space")
+    progress.fail(get_step(tx), "no space")
     advance(tx)
-    assert "no space" in describe_recovery(tx).problems[0]
-    continue_recovery(tx, RETRY)
+    assert "no space" in get_step(tx).state.problems[0]
+    continue_recovery(tx, RETRY, IDS.__next__)
     advance(tx)
-    assert describe_recovery(tx).pending == ("restoring image web@1",)
-    progress.record_image(tx, "web@1", NodeId("n1"))
+    assert transitions.find_job(get_step(tx)) == "web@1"
+    progress.record_image(get_step(tx), "web@1", NodeId("n1"))
     advance(tx)
-    assert describe_recovery(tx).pending == describe_recovery(tx).problems == ()
+    assert get_step(tx).phase is OperationPhase.COMPLETED
 
 
 def test_names_grant_labels_only_until_the_cluster_is_resumed() -> None:
     labels = (("disk", "ssd"), ("filter", "a=b"))
     tx = restore(SETTINGS, node("n1", labels=labels), node("n3", labels=labels))
     advance(tx, "n1", "n2")
-    assert not resume_cluster(tx, RESUME).is_paused
+    resume_cluster(tx, RESUME, IDS.__next__)
+    assert not is_cluster_paused(tx)
     advance(tx, "n3")
     assert {row.name: row.labels for row in tx.all(Node)} == {"n1": labels, "n2": (), "n3": ()}
+
+
+def build_restore(id_: str, target: RestoreTarget, part: RestorePart) -> Operation:
+    state = Restore(target=target, parts=(part,))
+    return Operation(id=id_, kind=OperationKind.RESTORE, restore=state)
 
 
 def test_operations_in_progress_do_not_continue() -> None:
@@ -135,23 +178,27 @@ def test_operations_in_progress_do_not_continue() -> None:
         service(spec=service_spec(mode=ServiceMode.REPLICATED_JOB), job=job),
         replace(VOLUME, lock=VolumeLock(operation_id="r1", activity="restored")),
         Volume(id=VolumeId("v2"), name="copy"),
-        Restore(id="r2", target=RestoreTarget.NEW, parts=(RestorePart(volume="copy"),)),
-        Restore(id="r1", target=RestoreTarget.EXISTING, parts=(RestorePart(volume="data"),)),
+        build_restore(
+            "r2", RestoreTarget.NEW, RestorePart(volume="copy", volume_id=VolumeId("v2"))
+        ),
+        build_restore(
+            "r1", RestoreTarget.EXISTING, RestorePart(volume="data", volume_id=VOLUME.id)
+        ),
     )
     run = find(tx, Service, "web").latest_run
     assert run is not None
     assert run.state is RunState.FAILED
     assert find(tx, Volume, "data").lock is None
     assert tx.named(Volume, "copy") is None
-    assert not progress.list_active_restores(tx)
+    assert not list(list_states(tx, Restore))
 
 
 def test_a_file_restores_users_and_pauses_only_if_backups_were_configured() -> None:
     anna = User(id="anna", role=UserRole.DEPLOYER, stacks=("shop",))
     tx = restore(replace(anna, serials=("1",), expires_at_ns=5), destination=None)
     assert tx.get(User, "anna") == anna
-    assert not describe_recovery(tx).is_paused
-    assert describe_recovery(restore(SETTINGS, destination=None)).is_paused
+    assert not is_cluster_paused(tx)
+    assert is_cluster_paused(restore(SETTINGS, destination=None))
 
 
 @pytest.mark.parametrize(("saved", "expected"), [("manager", "rotated"), ("worker", "worker")])

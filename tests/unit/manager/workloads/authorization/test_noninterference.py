@@ -49,6 +49,7 @@ from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume, VolumeLocation
+from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import GetPermissionsRequest, RenewUserRequest, User, UserRole
 from skep.domain.spec.service import DOCKER, NetworkSpec, StackSpec
@@ -85,7 +86,6 @@ from tests.unit.manager.server.test_deployers import (
     CREATED,
     IMAGE,
     OPERATION,
-    RESTORE,
     SERIES,
     attempts,
     refs,
@@ -279,9 +279,8 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         # Responses that are cached for an admin must not reach the user.
         act_as(Role.ADMIN, "root")
         await manager.create(IMAGE, replace(SERIES, error_detail=value), BACKUP)
-        await manager.create(
-            replace(RESTORE, error=value, output=value), replace(OPERATION, error=value)
-        )
+        restore = Restore(target=RestoreTarget.NEW, parts=(), output=value)
+        await manager.create(replace(OPERATION, error=value, restore=restore))
         network = NetworkSpec(name="bank_net", labels=((STACK_LABEL, "bank"),))
         await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
         await manager.call("Watch", WatchRequest(from_version=0))
@@ -318,7 +317,7 @@ def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None
 
 def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
-    calls += " GetHistory Watch ReadLogs GetTable StreamCalls ListBackups ListRestores"
+    calls += " GetHistory Watch ReadLogs GetTable StreamCalls ListBackups"
     calls += " GetOperation"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
         *(f"Control/{name}" for name in calls.split()),

@@ -1,0 +1,165 @@
+"""Creates a restore, decides what it claims, and starts it once the claims are granted."""
+
+from __future__ import annotations
+
+from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.rows.backups import Backup
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import (
+    Operation,
+    OperationClaim,
+    OperationKind,
+    OperationPhase,
+    OperationPriority,
+    OperationWait,
+    WaitReason,
+)
+from skep.domain.rows.pool import POOL_ID, StoragePool
+from skep.domain.rows.restores import Restore, RestoreTarget
+from skep.domain.spec.storage import SHARED
+from skep.errors import CallError
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import NewId, Step, create
+from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core.placement import choose_node, get_volume
+from skep.manager.workloads.resources.core import holds
+
+# Covers the time that nodes take to reconnect. Only lost data waits for a node indefinitely.
+PLACEMENT_LIMIT_NS = 300 * SECOND_NS
+
+_PRIORITIES = {
+    RestoreTarget.EXISTING: OperationPriority.PROTECTIVE,
+    RestoreTarget.NEW: OperationPriority.PROTECTIVE,
+    RestoreTarget.LOST: OperationPriority.RECOVERY,
+    RestoreTarget.SCRATCH: OperationPriority.NORMAL,
+}
+_CLEANUP_PHASES = (OperationPhase.COMMITTING, OperationPhase.REVERTING)
+
+
+def enqueue(
+    tx: Transaction, operation_id: str, restore: Restore, new_id: NewId, parent_id: str = ""
+) -> Step[Restore]:
+    """Store a restore or verification that has no claims yet."""
+    is_verification, first = restore.target is RestoreTarget.SCRATCH, restore.parts[0]
+    names = ", ".join(part.volume for part in restore.parts)
+    operation = Operation(
+        id=operation_id,
+        kind=OperationKind.VERIFICATION if is_verification else OperationKind.RESTORE,
+        subject=first.replaces if is_verification else names,
+        stack=get_volume(tx, first).stack,
+        parent_id=parent_id,
+        priority=_PRIORITIES[restore.target],
+        restore=restore,
+    )
+    return create(tx, operation, new_id)
+
+
+def dequeue(step: Step[Restore]) -> None:
+    """Start a queued restore if it can. Raises CallError if it no longer applies."""
+    _revalidate(step)
+    try:
+        node_id, wait = choose_node(step)
+    except CallError as error:
+        previous = step.operation.waiting_for
+        if previous is None or previous.reason is not WaitReason.PLACEMENT:
+            step.enter(OperationPhase.QUEUED)
+        if step.state.target is not RestoreTarget.LOST and step.elapsed_ns > PLACEMENT_LIMIT_NS:
+            raise
+        step.claim(())
+        step.wait(OperationWait(reason=WaitReason.PLACEMENT, detail=error.message))
+    else:
+        start_on(step, node_id, wait)
+
+
+def start_on(step: Step[Restore], node_id: NodeId, wait: OperationWait | None) -> None:
+    """Request the claims for a node, and start if they are granted. With `wait`, claim nothing.
+
+    Raises:
+        CallError: A run that the restore needs could not be created now.
+    """
+    step.update(node_id=node_id)
+    if wait is not None:
+        step.claim(())
+        step.wait(wait)
+        return
+    if not step.claim(_list_claims(step)):
+        return
+    restore = step.state
+    for part in restore.parts:
+        if restore.target is not RestoreTarget.EXISTING:
+            # Other replicas keep running, but must not start on the files before they are complete.
+            held_id = node_id if restore.target is RestoreTarget.LOST else None
+            holds.hold_volume(step.tx, part.volume_id, step.id, node_id=held_id)
+    check_runs(step)
+    step.enter(OperationPhase.STAGING)
+
+
+def check_runs(step: Step[Restore]) -> None:
+    """Raise CallError if a run that a placed restore needs could not be created now."""
+    for part in step.state.parts:
+        if runs.needs_run(step.state, part):
+            runs.start_run(step.within(Transaction(step.tx, step.tx.now_ns)), part)
+
+
+def drop_claims(step: Step[Restore]) -> None:
+    """Give up the claims that the remaining phases do not need."""
+    operation = step.operation
+    if not operation.is_finished and operation.phase is not OperationPhase.QUEUED:
+        current = {replace(claim, is_granted=False) for claim in operation.claims}
+        needed = [claim for claim in _list_claims(step) if claim in current]
+        claims.request(step.tx, operation, needed)
+
+
+def _list_claims(step: Step[Restore]) -> list[OperationClaim]:
+    view, restore, phase = step.tx, step.state, step.phase
+    node_ids: list[NodeId | None] = [restore.node_id]
+    is_loaded = phase is OperationPhase.STARTING or phase in _CLEANUP_PHASES
+    # Files are staged again if another operation has borrowed the volume while services stopped.
+    is_staged = is_loaded or restore.is_swapped
+    for part in restore.parts:
+        backup, volume = view.get(Backup, part.backup_id), view.get(Volume, part.volume_id)
+        if backup is not None and not (is_loaded if part.is_dump else is_staged):
+            node_ids.append(backup.repository.node_id)
+        if volume and volume.driver == SHARED and (pool := view.get(StoragePool, POOL_ID)):
+            node_ids += (brick.node_id for brick in pool.bricks)
+    is_stopping = phase is OperationPhase.REVERTING and restore.has_displaced_data
+    services = restore.services if is_stopping or phase not in _CLEANUP_PHASES else ()
+    return [
+        *(claims.on_volume(part.volume) for part in restore.parts),
+        *map(claims.on_node, filter(None, node_ids)),
+        *map(claims.on_service, services),
+    ]
+
+
+def _revalidate(step: Step[Restore]) -> None:
+    restore = step.state
+    for part in restore.parts:
+        volume = get_volume(step.tx, part)
+        if restore.target is RestoreTarget.LOST:
+            if not any(lost.node_name == part.lost_node for lost in volume.lost):
+                raise failed_precondition(f"volume {part.volume} has been recovered in another way")
+        elif restore.target is RestoreTarget.EXISTING:
+            step.update(node_id=locate_copy(step.tx, restore))
+        elif volume.locations or holds.find_users(step.tx, volume):
+            raise failed_precondition(f"a service has started to use volume {part.volume}")
+
+
+def locate_copy(view: View, restore: Restore) -> NodeId | None:
+    """Return the node for an in-place restore. It changes if the copy to replace was moved.
+
+    Raises:
+        CallError: The copy is gone, or has left the node that the user selected.
+    """
+    part = restore.parts[0]
+    volume = get_volume(view, part)
+    if not volume.locations and (volume.driver or volume.driver_options):
+        return restore.node_id
+    own = [at for at in volume.locations if (at.service_name, at.slot) == (part.service, part.slot)]
+    if restore.node_id in {at.node_id for at in own or volume.locations}:
+        return restore.node_id
+    if len(own) != 1 or restore.requested_node_id is not None:
+        raise failed_precondition(f"the selected copy of volume {part.volume} was moved or lost")
+    return own[0].node_id
