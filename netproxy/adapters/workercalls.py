@@ -108,7 +108,7 @@ def add_traffic_handler(
     return Service({**calls.calls, **handlers}, calls.streams)
 
 
-ROUTER_PORTS_FILE = "held-router-ports"
+ROUTER_PORTS_FILE = "router-ports"
 
 
 class RouterPorts:

@@ -37,7 +37,7 @@ def find_peers(task: AttachRequest, snapshot: ClusterSnapshot) -> Peers:
     peers = [
         endpoint
         for service in services
-        for endpoint in (*service.endpoints, *service.others)
+        for endpoint in (*service.endpoints, *service.inactive_endpoints)
         if endpoint.task_id != task.task_id
     ]
     # Different networks may have the same subnet.

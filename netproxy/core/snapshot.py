@@ -92,7 +92,7 @@ def lost_nodes(snapshot: ClusterSnapshot, node_ids: Collection[NodeId]) -> dict[
     nodes = {node_id: snapshot.nodes[node_id] for node_id in node_ids if node_id in snapshot.nodes}
     tasks = {node_id: defaultdict[NetworkId, set[str]](set) for node_id in nodes}
     for service in snapshot.services.values() if tasks else ():
-        for endpoint in (*service.endpoints, *service.others):
+        for endpoint in (*service.endpoints, *service.inactive_endpoints):
             if (addresses := tasks.get(endpoint.node_id)) is not None:
                 for attachment in endpoint.attachments:
                     addresses[attachment.network_id].add(attachment.address)

@@ -100,7 +100,7 @@ class NameDiagnoser:
         """Yield each endpoint that a name resolves to, with its address and a port to probe."""
         service, is_vip = owner
         ports = [p.target for p in service.exposed] + [p.target for p in service.ports]
-        others = sorted(service.others, key=lambda task: task.name_rank)
+        others = sorted(service.inactive_endpoints, key=lambda task: task.name_rank)
         remaining = set(record.addresses)
         for endpoint in service.reachable if is_vip else (*service.endpoints, *others):
             address = self._plane.addressing.task(endpoint, network_id)

@@ -439,7 +439,7 @@ class NodeNetwork:
             ) from None
         except (Retryable, Rejected) as error:
             raise Retryable(f"names: {error}") from error
-        return {e.scope_id: e.why for e in errors}
+        return {e.scope_id: e.reason for e in errors}
 
     def _response(
         self, attached: Attached, result: AttachResult, vips: tuple[tuple[str, str], ...]

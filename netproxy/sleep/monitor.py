@@ -72,7 +72,7 @@ class _Sleeper:
     @property
     def has_tasks(self) -> bool:
         """Whether the service has a task on any node."""
-        return bool(self.gate.service.endpoints or self.gate.service.others)
+        return bool(self.gate.service.endpoints or self.gate.service.inactive_endpoints)
 
     @property
     def should_hold(self) -> bool:
@@ -200,7 +200,7 @@ class SleepMonitor:
         opened = entries.get(service.service_id)
         sleeper.entries.record(now, None if opened is None else Sample(opened))
         timers = {}
-        for task in (*service.endpoints, *service.others):
+        for task in (*service.endpoints, *service.inactive_endpoints):
             if task.node_id == self._node_id:
                 sample = await self._sockets.sample_task(task)
                 timer = timers[task.task_id] = sleeper.tasks.get(task.task_id) or IdleTimer()

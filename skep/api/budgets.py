@@ -166,7 +166,12 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "lines": Budget(items=100_000),
     },
     "LogLine": {"text": Budget(length=4 * MIB)},
-    "CheckReaderRequest": {"certificate": KEY, "digest": WORD, "repository": WORD, "login": WORD},
+    "CheckReaderRequest": {
+        "certificate": KEY,
+        "digest": WORD,
+        "repository": WORD,
+        "credentials_name": WORD,
+    },
     "LocateImageRequest": {"digest": WORD},
     "LocatePulledRequest": {"digest": WORD},
     # Never truncated: the node would delete any image that is missing from the response.
@@ -234,7 +239,12 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "probes": Budget(items=256),
     },
     "Probe": {"task_id": WORD, "node_id": WORD, "address": WORD, "error": TEXT},
-    "ReadBlobRequest": {"image": WORD, "digest": WORD, "repository": WORD, "login": WORD},
+    "ReadBlobRequest": {
+        "image": WORD,
+        "digest": WORD,
+        "repository": WORD,
+        "credentials_name": WORD,
+    },
     "BlobData": {"data": Budget(length=2 * MIB, reject_excess=True)},
 }
 """Budgets by message and field name. Numbers, booleans and enums need no entry."""

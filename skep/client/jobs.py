@@ -123,5 +123,5 @@ class Jobs(ResourceClient):
         return await self._set_paused(ref, paused=False)
 
     async def _set_paused(self, ref: str, *, paused: bool) -> Service:
-        request = PauseJobRequest(request_id=self._caller.ids.new_id(), ref=ref, is_paused=paused)
+        request = PauseJobRequest(request_id=self._caller.ids.new_id(), ref=ref, pause=paused)
         return await self._caller.call("PauseJob", request, Service)

@@ -207,7 +207,7 @@ class Runs(ResourceClient):
 
     async def _start(self, service: str, spec: OneOffSpec, *, is_attached: bool) -> OneOffView:
         request = StartOneOffRequest(
-            request_id=self._caller.ids.new_id(), ref=service, spec=spec, is_attached=is_attached
+            request_id=self._caller.ids.new_id(), ref=service, spec=spec, attach=is_attached
         )
         return await self._caller.call("StartOneOff", request, OneOffView)
 

@@ -190,7 +190,7 @@ class Stacks(StackLifecycle):
             prune=prune,
             resolve_image=resolve_image,
             keep_on_failure=keep_on_failure,
-            is_partial=partial,
+            partial=partial,
             rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,

@@ -311,7 +311,7 @@ class Volumes(ResourceClient):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = ListVolumesRequest(allow_stale=allow_stale, bind_mounts=bind_mounts)
+        request = ListVolumesRequest(allow_stale=allow_stale, include_bind_mounts=bind_mounts)
         return (await self._caller.call("ListVolumes", request, ListVolumesResponse)).volumes
 
     async def create(

@@ -11,7 +11,7 @@ from skep.explain.text import pluralize
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The report from one node's netproxy. If the node did not respond, `silent` has the reason."""
+    """The report from one node's netproxy. `unresponsive_reason` is set if it did not respond."""
 
     node: str
     plane: str = ""
@@ -20,7 +20,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
     differences: tuple[str, ...] = ()
     details: tuple[str, ...] = ()
-    silent: str = ""
+    unresponsive_reason: str = ""
     paths: tuple[str, ...] = ()
     """Descriptions of the node's failed data paths."""
     warnings: tuple[str, ...] = ()
@@ -61,7 +61,7 @@ def build_report(
         for entry in response.diagnoses
     ]
     nodes += [
-        NodeReport(node=name, silent=reason or "no response")
+        NodeReport(node=name, unresponsive_reason=reason or "no response")
         for name, reason in response.unresponsive
     ]
     nodes.sort(key=lambda entry: entry.node)
@@ -80,7 +80,7 @@ def is_behind(response: DiagnoseNetworkResponse, version: int) -> bool:
 
 
 def _problems(node: NodeReport, version: int) -> list[str]:
-    if node.silent:
+    if node.unresponsive_reason:
         return ["no response"]
     problems = []
     if node.applied_version is not None and node.applied_version < version:
@@ -113,7 +113,11 @@ def details(network_report: Report) -> list[str]:
     """Return one line for each problem in a report."""
     lines = []
     for node in network_report.nodes:
-        lines += [f"{node.node}: no response: {node.silent}"] if node.silent else []
+        lines += (
+            [f"{node.node}: no response: {node.unresponsive_reason}"]
+            if node.unresponsive_reason
+            else []
+        )
         lines += [f"{node.node}: failed to apply: {text}" for text in node.problems]
         lines += [f"{node.node}: {text}" for text in node.paths]
         lines += [f"{node.node}: mismatch: {text}" for text in node.differences]

@@ -50,7 +50,7 @@ class Resolution(msgspec.Struct, frozen=True, kw_only=True):
     service: str
     addresses: tuple[str, ...]
     endpoints: tuple[EndpointProbe, ...]
-    why: str
+    reason: str
     applied_version: int
     version: int
     """The managers' version."""
@@ -100,7 +100,7 @@ def explain(inputs: ResolutionInput) -> Resolution:
         service=response.service,
         addresses=response.addresses,
         endpoints=probes,
-        why=response.reason,
+        reason=response.reason,
         applied_version=inputs.diagnosis.applied_version,
         version=inputs.version,
         advice=tuple(
@@ -114,7 +114,7 @@ def lines(resolution: Resolution) -> list[str]:
     """Format a resolution as lines of text."""
     source = f"for {resolution.task} on {resolution.node} ({resolution.plane} data plane)"
     if resolution.kind == UNKNOWN:
-        detail = f": {resolution.why}" if resolution.why else ""
+        detail = f": {resolution.reason}" if resolution.reason else ""
         output = [f"{resolution.name}, {source}: name not found{detail}"]
     else:
         kind = "virtual IP" if resolution.kind == VIP else "task addresses"
@@ -134,8 +134,8 @@ def lines(resolution: Resolution) -> list[str]:
             f"  {label.ljust(9)}  {endpoint}  {item.address.ljust(address_width)}  "
             f"{_probe_result(item)}"
         )
-    if resolution.kind != UNKNOWN and resolution.why:
-        output.append(f"  reason     {resolution.why}")
+    if resolution.kind != UNKNOWN and resolution.reason:
+        output.append(f"  reason     {resolution.reason}")
     is_current = resolution.applied_version >= resolution.version
     behind = (
         ""

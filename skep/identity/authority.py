@@ -71,7 +71,7 @@ def issue(
         Rejected: The public key is invalid.
     """
     if lifetime_s is None:
-        lifetime_s = ca.node_life_s if identity.role.is_node else certificates.USER_LIFE_S
+        lifetime_s = ca.node_lifetime_s if identity.role.is_node else certificates.USER_LIFE_S
     issued = certificates.issue(
         _root(ca), ca.roots, public, identity, Lifetime(wall_ns, lifetime_s)
     )

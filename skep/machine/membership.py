@@ -90,7 +90,7 @@ def init_cluster(
     cluster_id = ClusterId(ids.new_id())
     issuer = authority.create_authority(cluster_id, wall_ns, ids)
     if config.certificate_life_s is not None:
-        issuer = replace(issuer, node_life_s=int(config.certificate_life_s))
+        issuer = replace(issuer, node_lifetime_s=int(config.certificate_life_s))
     # An interrupted command may have left a restored database that no manager has used.
     shutil.rmtree(paths.manager_state / "raft", ignore_errors=True)
     host.create_directories(paths)

@@ -34,7 +34,7 @@ _NO_CONNECTION = re.compile(
 )
 
 # The metadata key that marks errors raised by the remote handler.
-_FROM_HANDLER = "skep-said"
+_FROM_HANDLER = "skep-from-handler"
 _TO_GRPC = {code: getattr(grpc.StatusCode, code.name) for code in Code}
 _FROM_GRPC = {status: code for code, status in _TO_GRPC.items()}
 

@@ -218,7 +218,9 @@ class _Handler(grpc.GenericRpcHandler):
         method = path.removeprefix("/")
         if _EARLIER_MSGPACK in handler_call_details.invocation_metadata:
             reason = str(EarlierRelease("the server rejected the call because the caller runs"))
-            return _reject_call(method, CallError(Code.FAILED_PRECONDITION, reason))
+            # Without this detail, such a client takes the error for a broken connection.
+            error = CallError(Code.FAILED_PRECONDITION, reason, {"said": "1"})
+            return _reject_call(method, error)
         if (handler := self._handlers.get(method)) is None:
             return None
         from skep.api.methods import METHODS

@@ -221,12 +221,12 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
                 outcome=releases.describe_outcome(row),
                 failure=row.failure,
                 is_present=row.number == current.revision,
-                can_return=row.number != current.revision and not permissions.refusal,
+                can_return=row.number != current.revision and not permissions.denial_reason,
             )
             for row in revisions
         ),
         file=await compute(stacks.write, current.spec),
-        can_deploy=not permissions.refusal,
+        can_deploy=not permissions.denial_reason,
         can_read_logs=permissions.can_read_logs,
     )
 

@@ -274,7 +274,7 @@ def _describe_storage(
 
 
 async def _check_permission(cluster: Cluster, stack: str) -> None:
-    if refusal := (await cluster.users.permissions(stack=stack)).refusal:
+    if refusal := (await cluster.users.permissions(stack=stack)).denial_reason:
         raise BadRequest(refusal)
 
 

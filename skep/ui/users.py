@@ -108,7 +108,7 @@ SERVICE_ACTIONS = (
 def allowed_service_actions(service: Service, permissions: Permissions) -> tuple[str, ...]:
     """Return the actions a user can perform on a service, plus "output" if logs are readable."""
     actions = ["output"] if permissions.can_read_logs else []
-    if not permissions.refusal:
+    if not permissions.denial_reason:
         actions += SERVICE_ACTIONS
     if service.revision in permissions.revisions:
         actions.append("edit")

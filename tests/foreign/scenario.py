@@ -206,7 +206,7 @@ def jobs_and_stacks() -> list[dict[str, Any]]:
         write("CreateService", {"spec": job}),
         write("RunJob", {"ref": "job"}, {"name": "job"}, keep={"run": "run"}),
         read("GetService", {"ref": "job"}, done),
-        write("PauseJob", {"ref": "job", "is_paused": True}, {"name": "job"}),
+        write("PauseJob", {"ref": "job", "pause": True}, {"name": "job"}),
         write("RemoveService", {"ref": "job"}),
         write(
             "DeployStack",

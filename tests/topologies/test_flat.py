@@ -50,7 +50,7 @@ def test_only_the_original_can_leave_without_a_lineage(topology: Topology) -> No
     m1, w1, clone = (topology.add_server(name) for name in ("m1", "w1", "clone"))
     m1.skep("init")
     w1.join(m1)
-    w1.shell("systemctl stop skep-agent; rm /var/lib/skep-agent/agent/machine")
+    w1.shell("systemctl stop skep-agent; rm /var/lib/skep-agent/agent/lineage")
     subprocess.run(("cp", "-a", w1.disk / "var/lib/skep-agent", clone.disk / "var/lib"), check=True)
     clone.skep("leave", "--force")
     assert {row["name"] for row in m1.rows("node", "ls")} == {"m1", "w1"}

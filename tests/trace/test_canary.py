@@ -125,7 +125,7 @@ def test_canary_waits_for_promotion_and_then_only_gains_clients() -> None:
 def test_blue_green_switches_at_once_and_keeps_the_old_tasks_for_a_while() -> None:
     stage = releasing(BLUE_GREEN)
     assert (exposed(stage), len(healthy(stage, 2))) == ([1, 1, 1, 1], 4)
-    assert not any(task.name_rank for task in project(stage).others)
+    assert not any(task.name_rank for task in project(stage).inactive_endpoints)
     promote(stage)
     assert (exposed(stage), len(buckets(stage))) == ([2, 2, 2, 2], 20)
     wait(stage, 25)

@@ -129,7 +129,7 @@ def test_a_partial_deploy_leaves_other_services_alone(stage: Stage) -> None:
     deploy_shop(stage)
     stage.update(replace(stage.service("db").spec, labels=(("by", "hand"),)))
     request(stage, stop_stack, "db")
-    stage.deploy(select_services(shop(2, db=2), ["web"], no_deps=True), is_partial=True)
+    stage.deploy(select_services(shop(2, db=2), ["web"], no_deps=True), partial=True)
     pass_time(stage, 40)
     assert (commands(stage, "web"), update(stage).state) == ({"2"}, UpdateState.COMPLETED)
     assert stage.service("db").is_stopped
@@ -163,7 +163,7 @@ def test_a_partial_deploy_does_not_vouch_for_other_specs(stage: Stage, is_checke
     deploy_shop(stage)
     [first] = revisions_of(stage.store.tables, stage.stack())
     stage.store.commit(lambda tx: tx.update(replace(first, is_checked=is_checked)))
-    stage.deploy(select_services(shop(2), ["web"], no_deps=True), is_partial=True)
+    stage.deploy(select_services(shop(2), ["web"], no_deps=True), partial=True)
     assert revisions_of(stage.store.tables, stage.stack())[0].is_checked is is_checked
 
 

@@ -57,7 +57,7 @@ def read_node_files(directory: Path, config: ConfigFile, worker: Node) -> dict[s
     cluster_id = cast(Any, config.cluster_id)
     with closing(RealDisk(directory / "agent")) as agent:
         saved = {
-            "ledger": StateStore.open(agent, cluster_id, worker.id).state.snapshot(),
+            "state": StateStore.open(agent, cluster_id, worker.id).state.snapshot(),
             "managers": manager_addresses.load(agent, cluster_id),
         }
     with closing(RealDisk(directory / "netproxy")) as netproxy:

@@ -26,7 +26,7 @@ from skep.worker.session.leader_contact import PATH
 
 log = logging.getLogger(__name__)
 
-LOCK_DIRECTORY = "guards"
+LOCK_DIRECTORY = "watchdogs"
 # The agent checks once per second. Managers allow a larger margin.
 EXTRA_DELAY_S = 2
 

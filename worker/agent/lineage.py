@@ -17,7 +17,7 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-PATH = "machine"
+PATH = "lineage"
 # A slow disk must not keep the agent from registering before its node is considered down.
 SAVE_DEADLINE_S = 2.0
 

@@ -32,7 +32,7 @@ from skep.worker.core.state import (
 
 log = logging.getLogger(__name__)
 
-PATH = "ledger"
+PATH = "state"
 # Record length, record checksum, and a checksum over both. Without the last, a corrupt length would
 # make the rest of the file look like a single torn record.
 _FRAME = struct.Struct("<III")

@@ -58,11 +58,11 @@ class SetAssembler:
             removed=tuple(task_id for part in frames for task_id in part.removed),
             files=tuple(file for part in frames for file in part.files),
             files_removed=tuple(id_ for part in frames for id_ in part.files_removed),
-            logins=tuple(login for part in frames for login in part.logins),
+            credentials=tuple(login for part in frames for login in part.credentials),
             has_credentials=any(part.has_credentials for part in frames),
         )
 
 
 def _count_entries(frame: AssignmentSet) -> int:
-    lists = (frame.assignments, frame.removed, frame.files, frame.files_removed, frame.logins)
+    lists = (frame.assignments, frame.removed, frame.files, frame.files_removed, frame.credentials)
     return sum(map(len, lists))

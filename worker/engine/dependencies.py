@@ -33,7 +33,7 @@ class Dependencies:
             self.files.pop(id_, None)
         self.files.update({file.id: file for file in change.files})
         if change.has_credentials:
-            self.logins = {login.server: login for login in change.logins}
+            self.logins = {login.server: login for login in change.credentials}
 
     def clear(self) -> None:
         """Remove all files and credentials."""

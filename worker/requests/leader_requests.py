@@ -117,7 +117,7 @@ async def resolve_image(resolver: ImageResolver | None, request: ImageRequest) -
     try:
         if resolver is None:
             raise Rejected("cannot query the registry: this node has no Docker engine")
-        digest = await resolver.resolve(request.image, request.login)
+        digest = await resolver.resolve(request.image, request.credentials)
     except (Rejected, Retryable) as failure:
         error, is_local = str(failure), isinstance(failure, Retryable)
     log.info("image=%s digest=%s why=%s", request.image, digest or "unknown", error)

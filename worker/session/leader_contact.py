@@ -18,7 +18,7 @@ from skep.runtime.env import Env, File
 
 log = logging.getLogger(__name__)
 
-PATH = "contact"
+PATH = "leader-contact"
 # The sequence number used for the registration. Heartbeats are numbered from 1.
 REGISTRATION = 0
 # A session closes before this many heartbeats go unacknowledged.

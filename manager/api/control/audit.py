@@ -40,7 +40,12 @@ _Key = tuple[str, str, str, bool]
 
 def _key(entry: AuditEntry) -> _Key:
     """Return the key by which entries are merged. It includes the subject for allowed calls."""
-    return entry.caller, entry.call, "" if entry.refusal else entry.subject, bool(entry.refusal)
+    return (
+        entry.caller,
+        entry.call,
+        "" if entry.denial_reason else entry.subject,
+        bool(entry.denial_reason),
+    )
 
 
 class AuditLog:
@@ -72,7 +77,7 @@ class AuditLog:
         entry = audit.build_entry(caller, method, subject, refusal)
         if _key(entry) not in self._pending:
             count = sum(
-                bool(pending.refusal) is bool(refusal) for pending in self._pending.values()
+                bool(pending.denial_reason) is bool(refusal) for pending in self._pending.values()
             )
             if refusal and count >= DENIED_LIMIT:
                 return

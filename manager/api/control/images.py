@@ -114,7 +114,7 @@ class ImageResolver:
                 request = ImageRequest(
                     request_id=self._env.ids.new_id(),
                     image=image,
-                    login=Dependencies(self._store.tables).login(registry_of(image), stack),
+                    credentials=Dependencies(self._store.tables).login(registry_of(image), stack),
                 )
                 try:
                     if sessions is not None:

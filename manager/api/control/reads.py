@@ -333,7 +333,9 @@ class Reads:
     async def _list_volumes(
         self, request: filecalls.ListVolumesRequest
     ) -> filecalls.ListVolumesResponse:
-        rows = (r for r in self._rows(Volume) if request.bind_mounts or r.lost or not r.is_bind)
+        rows = (
+            r for r in self._rows(Volume) if request.include_bind_mounts or r.lost or not r.is_bind
+        )
         version, views = self._version, volumes.iterate_volume_views(self._tables, rows)
         listed = [view async for view in with_pauses(self._env, views)]
         return filecalls.ListVolumesResponse(volumes=tuple(listed), version=version)

@@ -275,7 +275,7 @@ class ImageHandlers:
         if not request.repository:
             self._check_needed(name, digest)
         elif not peers.may_read_pulled(
-            self.store.tables, name, request.repository, digest, request.login
+            self.store.tables, name, request.repository, digest, request.credentials_name
         ):
             message = f"node {name} has no task that may use {request.repository}@{digest}"
             raise CallError(Code.PERMISSION_DENIED, message)

@@ -200,7 +200,7 @@ class DnsClient:
     def _record_errors(self, errors: tuple[ScopeError, ...]) -> None:
         if errors != self.errors:
             for error in errors:
-                log.warning("scope=%s dns=failed why=%r", error.scope_id, error.why)
+                log.warning("scope=%s dns=failed why=%r", error.scope_id, error.reason)
         self.errors = errors
 
     async def _sync_loop(self) -> None:

@@ -86,7 +86,7 @@ class ScopeError(Struct, frozen=True):
     """An error opening a scope. Failed scopes are retried by netproxy."""
 
     scope_id: str
-    why: str
+    reason: str
 
 
 class Applied(Struct, frozen=True, kw_only=True, tag=True):
@@ -125,7 +125,7 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
 class Refused(Struct, frozen=True, tag=True):
     """Response to an invalid request."""
 
-    why: str
+    reason: str
 
 
 Request = Hello | SetNetworks | SetScopes | GetStatus | End

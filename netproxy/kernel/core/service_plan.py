@@ -121,7 +121,7 @@ def _forward_to_holder(service: HeldService, held: Listener) -> Listener:
 def _peers_of(
     context: PlanContext, service: ServiceEndpoints, problems: dict[NetproxyError, None]
 ) -> Iterator[tuple[NetworkId, Peer]]:
-    for endpoint in (*service.endpoints, *service.others):
+    for endpoint in (*service.endpoints, *service.inactive_endpoints):
         if endpoint.node_id == context.node_id or not endpoint.attachments:
             continue
         node = context.nodes.get(endpoint.node_id)

@@ -135,7 +135,7 @@ def is_missing_names(
 ) -> bool:
     """Return whether a task needs its own names and is not among the received endpoints."""
     service = services.get(request.service_id)
-    tasks = () if service is None else (*service.others, *service.endpoints)
+    tasks = () if service is None else (*service.inactive_endpoints, *service.endpoints)
     return request.needs_own_names and all(task.task_id != request.task_id for task in tasks)
 
 

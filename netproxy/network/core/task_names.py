@@ -59,7 +59,7 @@ def find_hosts(
     serving = {task.task_id for task in (*service.reachable, *_starting_peers(service))}
     tasks = [
         task
-        for task in (*service.endpoints, *service.others)
+        for task in (*service.endpoints, *service.inactive_endpoints)
         if task.name_rank or task.task_id in serving
     ]
     slots = {(key_of(task.hostname), task.name) for task in tasks if task.hostname}
@@ -83,7 +83,11 @@ def find_hosts(
 
 def _starting_peers(service: ServiceEndpoints) -> list[Endpoint]:
     """Return the starting tasks of a service that has healthy ones, unless they share a name."""
-    starting = [task for task in service.others if task.is_starting] if service.endpoints else []
+    starting = (
+        [task for task in service.inactive_endpoints if task.is_starting]
+        if service.endpoints
+        else []
+    )
     if not starting:
         return []
     taken = {name for task in service.endpoints for name in (task.name, task.hostname) if name}

@@ -19,7 +19,7 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-FILE, FORMAT = "held-ports", 1
+FILE, FORMAT = "reserved-ports", 1
 # After this delay, the previous netproxy's sockets are closed, even if it was killed.
 REPLACED_S = 10.0
 PORT_IN_USE = "Address already in use"

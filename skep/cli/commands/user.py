@@ -230,8 +230,8 @@ def _call(entry: AuditEntry) -> str:
     return entry.call.rpartition("/")[2]
 
 
-# `refusal` is empty for a successful call. `count` is the number of identical calls within a few
-# seconds.
+# `denial_reason` is empty for a successful call. `count` is the number of identical calls within
+# a few seconds.
 _ENTRY_FIELDS: Fields[AuditEntry] = (
     Field(
         "time",
@@ -246,7 +246,10 @@ _ENTRY_FIELDS: Fields[AuditEntry] = (
     Field("subject", "SUBJECT", lambda entry: entry.subject),
     Field("address", "FROM", lambda entry: entry.address),
     Field(
-        "refusal", "RESULT", lambda entry: entry.refusal, lambda x: f"refused: {x}" if x else "done"
+        "denial_reason",
+        "RESULT",
+        lambda entry: entry.denial_reason,
+        lambda x: f"refused: {x}" if x else "done",
     ),
     Field("call", "", _call),
     Field("count", "", lambda entry: entry.count),
@@ -302,7 +305,7 @@ def _matching(entries: Iterable[AuditEntry], options: AuditOptions) -> list[Audi
             "user": entry.caller.partition(" ")[2],
             "call": _call(entry),
             "subject": entry.subject,
-            "refused": str(bool(entry.refusal)).lower(),
+            "refused": str(bool(entry.denial_reason)).lower(),
         }
         return all(values[key] in accepted for key, accepted in options.filter.items())
 

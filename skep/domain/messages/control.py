@@ -562,7 +562,7 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """Replace the images in `spec` with the images that its services are running."""
     promotion: Promotion | None = None
     """If set and `spec` has no services, the stack keeps its current configuration."""
-    is_partial: bool = False
+    partial: bool = False
     """`spec` contains only the services to deploy. The stack's other services are not changed."""
 
 
@@ -737,4 +737,4 @@ class PauseJobRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     ref: str
-    is_paused: bool = True
+    pause: bool = True

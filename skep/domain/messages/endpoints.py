@@ -78,7 +78,7 @@ class TrafficSplit(Struct, frozen=True, kw_only=True):
     """The task revision of the canary."""
     stable_revision: int
     task_ids: tuple[TaskId, ...] = ()
-    """The canary's healthy tasks. While it has no share, they are among the service's `others`."""
+    """The canary's healthy tasks. While it has no share, they are in `inactive_endpoints`."""
     buckets: tuple[int, ...] = ()
     """The canary's buckets. The service's remaining `endpoints` serve all other buckets."""
 
@@ -95,7 +95,7 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     exposed: tuple[ExposedPort, ...] = ()
     networks: tuple[NetworkAttachment, ...] = ()
     vips: tuple[Vip, ...] = ()
-    others: tuple[Endpoint, ...] = ()
+    inactive_endpoints: tuple[Endpoint, ...] = ()
     """Live tasks on the service's networks that are starting or draining. They receive no new
     connections, but are reachable at their own addresses.
     """
@@ -126,7 +126,9 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     def canaries(self) -> tuple[Endpoint, ...]:
         """The healthy tasks of the new revision in a canary or blue-green release."""
         task_ids = frozenset(() if self.split is None else self.split.task_ids)
-        return tuple(task for task in (*self.endpoints, *self.others) if task.task_id in task_ids)
+        return tuple(
+            task for task in (*self.endpoints, *self.inactive_endpoints) if task.task_id in task_ids
+        )
 
     @property
     def reachable(self) -> tuple[Endpoint, ...]:
@@ -135,7 +137,7 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
         These are the healthy tasks or, if there are none, the starting ones. As in Compose, a
         service may need its peers to connect before it can become healthy.
         """
-        return self.endpoints or tuple(task for task in self.others if task.is_starting)
+        return self.endpoints or tuple(task for task in self.inactive_endpoints if task.is_starting)
 
 
 class NetworkEntry(Struct, frozen=True, kw_only=True):

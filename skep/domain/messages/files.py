@@ -155,7 +155,7 @@ class ListVolumesRequest(Struct, frozen=True, kw_only=True):
     """Requests all volumes, and the bind mounts that are waiting for a restore."""
 
     allow_stale: bool = False
-    bind_mounts: bool = False
+    include_bind_mounts: bool = False
     """Also list the locations of all other bind mounts; see `Volume.is_bind`."""
 
 

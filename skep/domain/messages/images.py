@@ -127,7 +127,7 @@ class LocatePulledRequest(Struct, frozen=True, kw_only=True):
 class PulledSources(Struct, frozen=True, kw_only=True):
     """The addresses of peers that use the same image."""
 
-    first: tuple[str, ...] = ()
+    preferred: tuple[str, ...] = ()
     """Peers to try first. They relay the image as it arrives, so only the very first node pulls
     from the registry.
     """
@@ -147,7 +147,7 @@ class CheckReaderRequest(Struct, frozen=True, kw_only=True):
     digest: str
     repository: str = ""
     """For an image of an external registry, its name without tag and digest."""
-    login: str = ""
+    credentials_name: str = ""
     """Name of the credentials that the image was pulled with, or "" for none. The peer must have a
     task that may use them.
     """
@@ -198,14 +198,14 @@ class ImageNeeds(Struct, frozen=True, kw_only=True):
 class ReadBlobRequest(Struct, frozen=True, kw_only=True):
     """The first message of a request to read a blob from a peer, starting at `offset`.
 
-    For `repository` and `login`, see `CheckReaderRequest`.
+    For `repository` and `credentials_name`, see `CheckReaderRequest`.
     """
 
     image: str
     digest: str
     offset: int = 0
     repository: str = ""
-    login: str = ""
+    credentials_name: str = ""
     is_complete: bool = False
     """If set, the peer serves only locally stored blobs and does not fetch missing ones."""
 

@@ -31,7 +31,7 @@ class StartOneOffRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     ref: str
     spec: OneOffSpec = OneOffSpec()
-    is_attached: bool = False
+    attach: bool = False
     """Hold the task back until the client has opened Execution/AttachRun."""
 
 

@@ -105,7 +105,7 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     image: str
-    login: RegistryCredentials | None = None
+    credentials: RegistryCredentials | None = None
 
 
 class ImageResponse(Struct, frozen=True, kw_only=True):
@@ -235,9 +235,9 @@ class AssignmentSet(Struct, frozen=True, kw_only=True):
     """Configs and secrets that are new to the worker."""
     files_removed: tuple[str, ...] = ()
     """IDs of the configs and secrets that no task uses anymore."""
-    logins: tuple[RegistryCredentials, ...] = ()
+    credentials: tuple[RegistryCredentials, ...] = ()
     has_credentials: bool = False
-    """Whether `logins` replaces all earlier registry credentials."""
+    """Whether `credentials` replaces all earlier registry credentials."""
 
 
 class StatusesStored(Struct, frozen=True, kw_only=True):

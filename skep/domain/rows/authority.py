@@ -11,7 +11,7 @@ from skep.domain.base import Struct, redacted_repr
 from skep.domain.identity import Role
 from skep.domain.rows.objects import Object
 
-NODE_LIFE_S = 90 * 86_400
+NODE_LIFETIME_S = 90 * 86_400
 
 
 class JoinKey(Struct, frozen=True, kw_only=True):
@@ -45,7 +45,7 @@ class Authority(Object, frozen=True, kw_only=True):
     """Incremented whenever `roots` changes. Nodes with a certificate from an earlier serial renew
     it.
     """
-    node_life_s: int = NODE_LIFE_S
+    node_lifetime_s: int = NODE_LIFETIME_S
     """Lifetime of node certificates."""
     rotation_count: int = 0
     """The most recent `RotateRootRequest.count`."""

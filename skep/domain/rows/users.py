@@ -109,7 +109,7 @@ class AuditEntry(Object, frozen=True, kw_only=True):
     """Name of the affected object."""
     address: str = ""
     """The caller's address."""
-    refusal: str = ""
+    denial_reason: str = ""
     """Why the call was denied, if it was."""
     count: int = 1
     """Number of identical calls within a few seconds that this entry represents."""
@@ -212,7 +212,7 @@ class Permissions(Struct, frozen=True, kw_only=True):
 
     can_read_logs: bool = False
     """Whether the caller may read task logs."""
-    refusal: str = ""
+    denial_reason: str = ""
     """The reason why the caller is denied write access, or "" if changes are allowed."""
     revisions: tuple[int, ...] = ()
     """For a service, the revisions that the caller may roll back to."""

@@ -91,14 +91,14 @@ def with_forwarder(own: Caller, method: str) -> Caller:
     return replace(current_caller.get() or own, forwarder=own)
 
 
-def new_authority(node_life_s: int) -> Authority:
+def new_authority(node_lifetime_s: int) -> Authority:
     """Return a cluster's initial CA."""
     return Authority(
         id=CLUSTER,
         certificate=b"root 1",
         key=b"",
         roots=b"root 1",
-        node_life_s=node_life_s,
+        node_lifetime_s=node_lifetime_s,
         worker_join=_NO_KEY,
         manager_join=_NO_KEY,
     )
@@ -114,7 +114,7 @@ class FakeAuthorities:
         return IssuedIdentity(
             uri=identity.uri,
             starts_at_ns=wall_ns - BACKDATING_S * SECOND_NS,
-            expires_at_ns=wall_ns + authority.node_life_s * SECOND_NS,
+            expires_at_ns=wall_ns + authority.node_lifetime_s * SECOND_NS,
             certificate=b"certificate",
             renewal=b"renewal",
             roots=authority.roots,

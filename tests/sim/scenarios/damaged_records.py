@@ -27,7 +27,7 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.attachments import wait_for_networks
 from tests.sim.scenarios.updates import start_cluster
 
-AGENT_FILES = ("ledger", "managers")
+AGENT_FILES = ("state", "managers")
 NETPROXY_FILES = ("attachments", "endpoints")
 CORRUPTIONS: tuple[Callable[[bytes], bytes], ...] = (
     lambda data: b"",

@@ -208,7 +208,7 @@ def _describe_bank(tables: Tables) -> set[str]:
 def _count_deferred(world: World, tables: Tables) -> None:
     for entry in tables.all(AuditEntry):
         if entry.call.startswith("deferred/") and entry.caller.endswith(USER.id):
-            outcome = "denied" if entry.refusal else "done"
+            outcome = "denied" if entry.denial_reason else "done"
             world.trace.faults[f"{entry.call} {outcome}"] += 1
     reported = (task for task in tables.all(Task) if task.node_id == NODE and task.status.counter)
     world.trace.faults["worker own tasks"] += len(list(reported))

@@ -32,7 +32,7 @@ from skep.domain.messages.preflight import (
     CheckPromotionRequest,
     CheckPromotionResponse,
 )
-from skep.domain.rows.authority import NODE_LIFE_S
+from skep.domain.rows.authority import NODE_LIFETIME_S
 from skep.errors import CallError, Code
 from skep.machine.preflight import checks
 from skep.machine.preflight.local import NodePlan
@@ -91,7 +91,7 @@ async def preflight(world: World) -> None:
 class _Run:
     def __init__(self, world: World, patch: pytest.MonkeyPatch) -> None:
         self.world, self.rng = world, world.rng("preflight")
-        self.cluster = SimCluster(world, authority=new_authority(NODE_LIFE_S))
+        self.cluster = SimCluster(world, authority=new_authority(NODE_LIFETIME_S))
         self.underlay = Underlay()
         self.env = world.node("candidate").boot()
         for number, worker in enumerate(self.cluster.workers, start=1):

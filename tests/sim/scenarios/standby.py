@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from unittest import mock
 
-from skep.domain.rows.authority import NODE_LIFE_S
+from skep.domain.rows.authority import NODE_LIFETIME_S
 from skep.manager.orchestration.dispatcher.core import liveness
 from skep.runtime.env import Stream
 from skep.worker.session.actor import METHOD
@@ -42,7 +42,7 @@ async def standby(world: World) -> None:
             liveness, "RECONNECT_SPREAD_PER_WORKER_S", liveness.MAX_RECONNECT_SPREAD_S
         ),
     ):
-        cluster = SimCluster(world, authority=new_authority(NODE_LIFE_S))
+        cluster = SimCluster(world, authority=new_authority(NODE_LIFETIME_S))
         await start_cluster(cluster)
         await asyncio.sleep(max(INITIAL_DELAY_RANGE_S) + DEADLINE_S)
         killed_at = world.now()

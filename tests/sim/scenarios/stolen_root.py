@@ -14,7 +14,7 @@ from skep.domain.base import NodeId, SessionId, replace
 from skep.domain.identity import Role
 from skep.domain.messages.control import GetClusterRequest, WatchRequest
 from skep.domain.messages.joining import GetOwnNodeRequest
-from skep.domain.rows.authority import NODE_LIFE_S, Authority, Certificate
+from skep.domain.rows.authority import NODE_LIFETIME_S, Authority, Certificate
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.orchestration.identity.core import rotation
 from skep.runtime.env import Env
@@ -37,7 +37,7 @@ async def stolen_root(world: World) -> None:
 class _Scene:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._cluster = SimCluster(world, is_calm=True, authority=new_authority(NODE_LIFE_S))
+        self._cluster = SimCluster(world, is_calm=True, authority=new_authority(NODE_LIFETIME_S))
         start_renewals(world, self._cluster)
 
     async def play(self) -> None:

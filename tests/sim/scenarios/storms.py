@@ -6,7 +6,7 @@ import asyncio
 
 from skep.domain.base import NodeId
 from skep.domain.messages.endpoints import is_serving
-from skep.domain.rows.authority import NODE_LIFE_S, Authority
+from skep.domain.rows.authority import NODE_LIFETIME_S, Authority
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
@@ -47,7 +47,7 @@ async def storm(world: World) -> None:
 async def storm_with_datagrams(world: World) -> None:
     """Run a storm with heartbeats sent as datagrams, many of which are lost."""
     world.send_datagrams()
-    await _storm(world, new_authority(NODE_LIFE_S))
+    await _storm(world, new_authority(NODE_LIFETIME_S))
 
 
 async def storm_with_hooks(world: World) -> None:

@@ -262,7 +262,7 @@ class Stage:
         return self.store.commit(lambda tx: services.run_job(tx, request)).run
 
     def pause_job(self, ref: str = "web", *, is_paused: bool = True) -> None:
-        request = PauseJobRequest(request_id="r", ref=ref, is_paused=is_paused)
+        request = PauseJobRequest(request_id="r", ref=ref, pause=is_paused)
         self.store.commit(lambda tx: services.pause_job(tx, request))
 
     def remove(self, ref: str) -> None:

@@ -202,7 +202,7 @@ def test_audit_log_listing_and_filters(desk: Shell) -> None:
             ("anna", "RemoveTask", "shop_web.1"),
         )
     ]
-    entries[1] = replace(entries[1], refusal="it is Anna's", count=3)
+    entries[1] = replace(entries[1], denial_reason="it is Anna's", count=3)
     ids = iter("abc")
     desk.cluster.write(lambda tx: audit.write_entries(tx, entries, lambda: next(ids)))
     assert [row["call"] for row in desk.rows("audit")] == [

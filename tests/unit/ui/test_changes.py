@@ -243,7 +243,7 @@ def test_available_actions_follow_manager_permissions(cluster: InProcessCluster)
         assert details.may == tuple(all_actions.replace(" edit", "").split())
         assert not any(task.has_terminal for task in details.tasks)
         cluster.transport.respond(
-            "GetPermissions", Permissions(refusal="anna is limited to the stacks shop*")
+            "GetPermissions", Permissions(denial_reason="anna is limited to the stacks shop*")
         )
         assert (await reads.service(sdk, {"ref": "web"})).may == ()
         file = "name: bank\nservices: {web: {command: sleep 9}}"

@@ -365,7 +365,7 @@ class FakeLeader:
             kind=AssignmentKind.INCREMENT,
             sequence=self._sequence,
             files_removed=tuple(removed),
-            logins=self.logins,
+            credentials=self.logins,
             has_credentials=True,
         )
         await self.send(LeaderMessage(assignments=change))
@@ -452,7 +452,7 @@ class FakeLeader:
                 for task_id, assigned in self.assignments.items()
             ),
             files=tuple(self.files.values()),
-            logins=self.logins,
+            credentials=self.logins,
             has_credentials=bool(self.logins),
         )
         await self.send(LeaderMessage(assignments=complete_set))

@@ -105,7 +105,7 @@ class AgentDriver:
             sequence=0,
             assignments=assignments,
             files=tuple(files),
-            logins=tuple(logins),
+            credentials=tuple(logins),
             has_credentials=bool(logins),
         )
         self._set(f"the leader assigns {names}", frame)
@@ -264,8 +264,10 @@ def _describe_dependencies(effect: UpdateDependencies) -> str:
     is_all = change.kind is AssignmentKind.COMPLETE
     parts = [f"{file.kind.value} {file.id}" for file in change.files]
     parts += [f"no {id_}" for id_ in change.files_removed]
-    parts += [f"login {login.server}" for login in change.logins]
-    parts += ["no logins"] if change.has_credentials and not change.logins and not is_all else []
+    parts += [f"login {login.server}" for login in change.credentials]
+    parts += (
+        ["no logins"] if change.has_credentials and not change.credentials and not is_all else []
+    )
     return f"take in {'all: ' if is_all else ''}{', '.join(parts)}"
 
 

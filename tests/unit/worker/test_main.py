@@ -176,7 +176,7 @@ def test_at_most_once_task_is_stopped_without_leader(
             agent.start()
             await until("the task is running", lambda: leader.is_in("t1", TaskState.RUNNING))
             pid = leader.stored[T1].pid
-            watchdog = tmp_path / "agent" / "guards" / "t1"
+            watchdog = tmp_path / "agent" / "watchdogs" / "t1"
             await until("the watchdog has started", watchdog.exists)
             await listener.close()
             if is_agent_stopped:

@@ -123,7 +123,7 @@ class Peers:
                 certificate=stream.certificate,
                 digest=request.image,
                 repository=request.repository,
-                login=request.login,
+                credentials_name=request.credentials_name,
             )
             await self._managers.call("Images/CheckReader", check, CheckReaderResponse)
         read = self.read_cached if request.repository and self.read_cached else self.read_stored
@@ -164,7 +164,7 @@ class Peers:
             return self._store.for_image(request.image)
         if all(blob.digest != request.digest for blob in self._store.pulled(request.image)):
             return None
-        return self._store.for_login(registry_of(request.repository), request.login)
+        return self._store.for_login(registry_of(request.repository), request.credentials_name)
 
     async def locate(self, image: str) -> ImageSources:
         """Return an image's blobs and the nodes that have it. Raises CallError on failure."""

@@ -239,7 +239,7 @@ class PullCache(ReadOnly):
         while True:
             for image in self._known.values():
                 is_same = (image.name.server, image.name.digest) == key
-                if is_same and image.login_name in (request.login, ""):
+                if is_same and image.login_name in (request.credentials_name, ""):
                     return image
             if self._env.now() >= deadline:
                 raise CallError(
@@ -401,10 +401,10 @@ class PullCache(ReadOnly):
             digest=digest,
             offset=offset,
             repository=image.name.name,
-            login=image.login_name,
+            credentials_name=image.login_name,
         )
         sources = image.sources
-        for address in (peer for peer in sources.first if peer not in image.failed_sources):
+        for address in (peer for peer in sources.preferred if peer not in image.failed_sources):
             yield address, self._peers.fetch(address, request)
         for address in (peer for peer in sources.fallbacks if peer not in image.failed_sources):
             yield address, self._peers.fetch(address, replace(request, is_complete=True))

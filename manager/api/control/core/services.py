@@ -390,8 +390,8 @@ def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
     service, job = _find_job(tx, request.ref)
     if service.spec.schedule is None:
         raise failed_precondition(f"job {service.name!r} has no schedule")
-    changed = replace(service, job=replace(job, is_paused=request.is_paused, next_at_ns=None))
-    if job.is_paused is not request.is_paused:
+    changed = replace(service, job=replace(job, is_paused=request.pause, next_at_ns=None))
+    if job.is_paused is not request.pause:
         tx.update(changed)
     return changed
 

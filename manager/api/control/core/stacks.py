@@ -118,7 +118,7 @@ def deploy_stack(
     names = tuple(sorted(service.name for service in orphans))
     steps = _step_job_names(old)
     removed = tuple(name for name in names if request.prune or name in steps)
-    written = {at: s for at, s in specs.items() if s.name in selected or not request.is_partial}
+    written = {at: s for at, s in specs.items() if s.name in selected or not request.partial}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     if not request.rollback:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.authority import NODE_LIFE_S
+from skep.domain.rows.authority import NODE_LIFETIME_S
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster, Task, UnlockKey
 from skep.domain.rows.states import TaskState
@@ -65,7 +65,7 @@ def get_cluster(view: View) -> Cluster:
 def cluster_spec(view: View) -> dict[str, Any]:
     """Return the cluster's settings as a Docker swarm spec."""
     authority = get_authority(view)
-    lifetime_s = NODE_LIFE_S if authority is None else authority.node_life_s
+    lifetime_s = NODE_LIFETIME_S if authority is None else authority.node_lifetime_s
     count = 0 if authority is None else authority.rotation_count
     cluster = get_cluster(view)
     return {

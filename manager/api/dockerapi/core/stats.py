@@ -44,12 +44,12 @@ def stats_object(
 
 
 def _cpu_stats(report: UsageReport | None) -> dict[str, Any]:
-    used_ns = 0 if report is None else report.usage.cpu_ns or 0
+    used_at_ns = 0 if report is None else report.usage.cpu_ns or 0
     stats: dict[str, Any] = {
         "cpu_usage": {
-            "total_usage": used_ns,
+            "total_usage": used_at_ns,
             "usage_in_kernelmode": 0,
-            "usage_in_usermode": used_ns,
+            "usage_in_usermode": used_at_ns,
         },
         "throttling_data": {"periods": 0, "throttled_periods": 0, "throttled_time": 0},
     }

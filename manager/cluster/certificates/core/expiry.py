@@ -39,7 +39,7 @@ def list_expirations(view: View) -> Iterator[Expiration]:
             roles = {Role.WORKER: node.runs_tasks, Role.MANAGER: bool(node.control_address)}
             ids = (identity_id(role, node.id) for role, has_role in roles.items() if has_role)
             if times_ns := [row.expires_at_ns for i in ids if (row := view.get(Certificate, i))]:
-                lifetime_ns = authority.node_life_s * SECOND_NS
+                lifetime_ns = authority.node_lifetime_s * SECOND_NS
                 yield Expiration("node", node.name, min(times_ns), lifetime_ns)
     for user in tuple(view.all(User)):
         if user.expires_at_ns:

@@ -55,7 +55,7 @@ def audit_deferred(tx: Transaction, action: str, subject: str, rejection: str = 
         caller=author_of(tx),
         call=f"deferred/{action}",
         subject=subject,
-        refusal=rejection,
+        denial_reason=rejection,
     )
     if tx.get(AuditEntry, entry.id) is None:
         tx.create(entry)

@@ -168,7 +168,7 @@ class SentAssignments:
             frames[0],
             removed=removed,
             files_removed=files_removed,
-            logins=() if is_unchanged else logins,
+            credentials=() if is_unchanged else logins,
             has_credentials=not is_unchanged,
         )
         return [*(replace(item, is_partial=True) for item in frames[:-1]), frames[-1]]

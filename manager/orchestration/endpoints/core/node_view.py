@@ -144,7 +144,7 @@ class EncodedEndpoints:
     """
 
     def __init__(self, service: ServiceEndpoints, ingress: Set[NetworkId]) -> None:
-        self.size = 1 + len(service.endpoints) + len(service.others)
+        self.size = 1 + len(service.endpoints) + len(service.inactive_endpoints)
         networks = frozenset(_networks_of(service))
         self.networks = networks - ingress
         self._is_on_ingress = not networks.isdisjoint(ingress)
@@ -184,8 +184,10 @@ class EncodedEndpoints:
             networks=tuple(item for item in service.networks if item.network_id in visible),
             vips=tuple(item for item in service.vips if item.network_id in visible),
             endpoints=tuple(_restrict_to_networks(visible, service.endpoints)),
-            others=tuple(
-                item for item in _restrict_to_networks(visible, service.others) if item.attachments
+            inactive_endpoints=tuple(
+                item
+                for item in _restrict_to_networks(visible, service.inactive_endpoints)
+                if item.attachments
             ),
         )
 
@@ -197,7 +199,7 @@ def _placement(task: Task) -> tuple[NodeId | None, tuple[Attachment, ...]]:
 def _networks_of(service: ServiceEndpoints) -> Iterator[NetworkId]:
     yield from (network.network_id for network in service.networks)
     yield from (vip.network_id for vip in service.vips)
-    for endpoint in (*service.endpoints, *service.others):
+    for endpoint in (*service.endpoints, *service.inactive_endpoints):
         yield from (attachment.network_id for attachment in endpoint.attachments)
 
 

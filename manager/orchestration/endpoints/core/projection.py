@@ -59,7 +59,7 @@ def project_service(
         return ServiceEndpoints(
             service_id=service.id,
             name=service.name,
-            others=others,
+            inactive_endpoints=others,
             stack=context.stack,
             is_removing=True,
             budget_group=group,
@@ -82,7 +82,7 @@ def project_service(
         exposed=service.spec.exposed,
         networks=on_networks,
         vips=service.vips,
-        others=others + unnamed,
+        inactive_endpoints=others + unnamed,
         split=split,
         router_labels=routing.labels,
         routed=routing.ports,

@@ -20,7 +20,12 @@ def with_sleep(projected: ServiceEndpoints, service: Service) -> ServiceEndpoint
     if not (is_diverted(service) or service.is_sleeping):
         return replace(projected, sleep=settings)
     withdrawn = tuple(replace(task, name_rank=1) for task in projected.endpoints)
-    return replace(projected, sleep=settings, endpoints=(), others=projected.others + withdrawn)
+    return replace(
+        projected,
+        sleep=settings,
+        endpoints=(),
+        inactive_endpoints=projected.inactive_endpoints + withdrawn,
+    )
 
 
 def project_sleep(service: Service) -> SleepSettings | None:

@@ -245,7 +245,7 @@ def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: st
             # Database time stays ahead if a leader's clock was ever ahead. A certificate that has
             # expired in database time may therefore still be accepted, but for no longer than the
             # lifetime of a new certificate.
-            max_expires_ns = tx.now_ns + authority.node_life_s * SECOND_NS
+            max_expires_ns = tx.now_ns + authority.node_lifetime_s * SECOND_NS
             expires_at_ns, key = max(certificate.expires_at_ns, max_expires_ns), certificate.key
             tx.remove(Certificate, id_)
         if tx.get(Revocation, id_) is None:

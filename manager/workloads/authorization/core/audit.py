@@ -55,7 +55,7 @@ def build_entry(caller: Caller, method: str, subject: str = "", refusal: str = "
         call=method.removeprefix(FORWARDED),
         subject=subject[:TEXT_LIMIT],
         address=peer_host(caller.address),
-        refusal=refusal[:TEXT_LIMIT],
+        denial_reason=refusal[:TEXT_LIMIT],
     )
 
 
@@ -82,7 +82,7 @@ def write_entries(
     """Write buffered entries and remove the oldest denials."""
     for audit_entry in entries:
         tx.create(replace(audit_entry, id=new_id()))
-    denials = [row for row in tx.all(AuditEntry) if row.refusal]
+    denials = [row for row in tx.all(AuditEntry) if row.denial_reason]
     for row in denials[:-DENIALS_LIMIT]:
         tx.remove(AuditEntry, row.id)
 

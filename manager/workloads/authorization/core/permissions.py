@@ -208,7 +208,7 @@ def service_permissions(view: View, caller: Caller | None, service: Service) -> 
     scope_denial = _denial_reason(partial(check_row, user, service, owners))
     denial = scope_denial or _denial_reason(partial(_check_role, caller, "UpdateService"))
     if denial:
-        return Permissions(can_read_logs=not scope_denial, refusal=denial)
+        return Permissions(can_read_logs=not scope_denial, denial_reason=denial)
 
     def check(row: Revision) -> None:
         # Updating the current spec keeps the options that it already has.
@@ -234,9 +234,12 @@ def stack_permissions(view: View, caller: Caller | None, name: str) -> Permissio
     if user is None:
         return Permissions(can_read_logs=True)
     if not user.covers(name):
-        return Permissions(refusal=f"{describe_limits(user)} and cannot access stack {name!r}")
+        return Permissions(
+            denial_reason=f"{describe_limits(user)} and cannot access stack {name!r}"
+        )
     return Permissions(
-        can_read_logs=True, refusal=_denial_reason(partial(_check_role, caller, "DeployStack"))
+        can_read_logs=True,
+        denial_reason=_denial_reason(partial(_check_role, caller, "DeployStack")),
     )
 
 

@@ -37,7 +37,7 @@ def pulled_sources(view: View, digest: str, reader: str) -> PulledSources:
         node for node in nodes[: REPLICA_COUNT + 1] if node not in ancestors and node.id != reader
     ]
     return PulledSources(
-        first=tuple(address for node in ancestors if (address := address_of(node))),
+        preferred=tuple(address for node in ancestors if (address := address_of(node))),
         fallbacks=tuple(address for node in fallbacks if (address := address_of(node))),
         is_cache_node=position < REPLICA_COUNT,
         has_fallbacks=any(can_store_images(node) and node.id != reader for node in view.all(Node)),

@@ -84,13 +84,13 @@ def create_run(
     suffix = f"-run-{run_id[-_SUFFIX_DIGITS:]}"
     name = parent.name[: _NAME_LIMIT - len(suffix)] + suffix
     check_name_free(tx, Service, name, "spec")
-    origin = Origin(service_id=parent.id, service_name=parent.name, is_attached=request.is_attached)
+    origin = Origin(service_id=parent.id, service_name=parent.name, is_attached=request.attach)
     task = replace(
         _build_task(tx, parent, TaskId(new_id())),
         service_id=run_id,
         service_name=name,
         origin=origin,
-        desired_state=DesiredState.READY if request.is_attached else DesiredState.RUNNING,
+        desired_state=DesiredState.READY if request.attach else DesiredState.RUNNING,
     )
     retained = volumes_of_slot(
         parent, parent.spec, task.slot, volumes_of_service(tx, parent, tx.all(Volume))
@@ -148,7 +148,7 @@ def _view_of(view: View, service: Service) -> OneOffView | None:
 
 def _check_request(request: StartOneOffRequest) -> None:
     spec = request.spec
-    if (spec.is_tty or spec.has_input) and not request.is_attached:
+    if (spec.is_tty or spec.has_input) and not request.attach:
         raise invalid_field("spec.has_input", "a detached run cannot have stdin or a terminal")
     if spec.entrypoint == ("",) and not spec.command:
         raise invalid_field("spec.command", "a command is required if the entrypoint is removed")

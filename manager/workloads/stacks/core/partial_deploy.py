@@ -24,7 +24,7 @@ def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
         CallError: The deploy is partial, and would affect other services.
     """
     part = request.spec
-    if not request.is_partial:
+    if not request.partial:
         return part
     stack = view.named(Stack, part.name)
     is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
@@ -51,7 +51,7 @@ def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
 
 def is_checked(view: View, stack: Stack | None, request: DeployStackRequest) -> bool:
     """Return whether the specs that a deploy takes over from the stack have been authorized."""
-    if stack is None or not request.is_partial:
+    if stack is None or not request.partial:
         return True
     row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     return row is not None and row.is_checked

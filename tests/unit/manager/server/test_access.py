@@ -237,10 +237,10 @@ async def _read_audit_log(stage: Stage) -> tuple[list[str], str]:
                 f"from {entry.address}"
                 for entry in entries
             }
-            allowed = [text for entry, text in texts.items() if not entry.refusal]
+            allowed = [text for entry, text in texts.items() if not entry.denial_reason]
             for entry, text in texts.items():
-                if entry.refusal and entry.call == GET:
-                    return allowed, f"{text}: {entry.refusal}"
+                if entry.denial_reason and entry.call == GET:
+                    return allowed, f"{text}: {entry.denial_reason}"
             await asyncio.sleep(0.05)
 
 

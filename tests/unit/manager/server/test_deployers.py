@@ -201,7 +201,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "GetOperation": GetRequest(ref=OPERATION.id),
                 "RecoverService": RecoverServiceRequest(request_id="", ref="bank_web"),
                 "PlanRecovery": GetRequest(ref="bank_web"),
-                "PauseJob": PauseJobRequest(request_id="", ref="bank_job", is_paused=True),
+                "PauseJob": PauseJobRequest(request_id="", ref="bank_job", pause=True),
                 "StopStack": StackServicesRequest(request_id="", ref="bank"),
                 "StartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RestartStack": StackServicesRequest(request_id="", ref="bank"),

@@ -294,7 +294,7 @@ def test_failed_bind_is_retried(run_on_loop: RunOnLoop, monkeypatch: pytest.Monk
             listens = [listen_on(scope("taken", "net"), port), listen_on(scope("fine", "net"))]
             [error] = await client.apply([NET], listens)
             assert error.scope_id == "taken"
-            assert "Address already in use" in error.why
+            assert "Address already in use" in error.reason
             assert client.errors == (error,)
             udp.close()
 

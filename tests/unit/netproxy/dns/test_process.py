@@ -212,7 +212,7 @@ def test_failed_bind_is_reported_and_the_other_scopes_work(dns: DnsProcess) -> N
         response = dns.request(SetScopes(listen=listens))
     assert isinstance(response, Applied)
     assert {error.scope_id for error in response.errors} == {"taken", "elsewhere", "nowhere"}
-    assert f"{LOOPBACK}:{taken}" in next(e.why for e in response.errors if e.scope_id == "taken")
+    assert f"{LOOPBACK}:{taken}" in next(e.reason for e in response.errors if e.scope_id == "taken")
     assert resolve(dns.port("fine"), "db").addresses == ["10.1.0.5"]
     names = ("taken", "elsewhere", "nowhere", "fine")
     assert dns.request(SetScopes(unlisten=names)) == Applied(touched=1)
@@ -256,7 +256,7 @@ def test_invalid_change_is_rejected(dns: DnsProcess) -> None:
     change = NetworkChange(network_id="x", name="x", changed=(record("web", "10.0.0.999"),))
     response = dns.request(SetNetworks(version=9, changed=(change,)))
     assert isinstance(response, Refused)
-    assert "10.0.0.999" in response.why
+    assert "10.0.0.999" in response.reason
 
 
 def test_unknown_names_get_nxdomain_immediately(dns: DnsProcess) -> None:

@@ -228,7 +228,7 @@ def test_listen_fails_until_loopback_is_up(tmp_path: Path) -> None:
         # A socket bound now would always respond from 127.0.0.1.
         response = dns.request(SetScopes(listen=(listen,)))
         assert isinstance(response, Applied)
-        assert [error.why for error in response.errors] == [
+        assert [error.reason for error in response.errors] == [
             f"{TASK_DNS}:53: [Errno 101] Network is unreachable"
         ]
         sandbox.run("ip", "link", "set", "lo", "up")

@@ -119,7 +119,7 @@ def test_network_is_planned_only_if_a_local_task_uses_it() -> None:
 
 
 def test_non_serving_tasks_are_reachable_only_by_address() -> None:
-    draining = replace(WEB, endpoints=(task(11, HERE),), others=(task(12, THERE),))
+    draining = replace(WEB, endpoints=(task(11, HERE),), inactive_endpoints=(task(12, THERE),))
     result = plan(draining)
     assert result.vips == {(4098, "10.0.1.2"): ("10.0.1.11",)}
     assert result.ports[0].backends == ("10.255.1.11",)
@@ -228,7 +228,7 @@ def variant(name: str, number: int) -> ServiceEndpoints:
     service = replace(WEB, service_id=ServiceId(name), name=name)
     return (
         service,
-        replace(service, endpoints=WEB.endpoints[:1], others=WEB.endpoints[1:]),
+        replace(service, endpoints=WEB.endpoints[:1], inactive_endpoints=WEB.endpoints[1:]),
         replace(service, endpoints=(task(ord(name), THERE),)),
         replace(service, vips=(), ports=()),
         replace(service, vips=(Vip(network_id=APP, index=9, address=f"10.0.1.{ord(name)}"),)),
@@ -259,7 +259,7 @@ def test_unchanged_parts_of_the_plan_keep_their_identity() -> None:
     planner = Planner(HERE)
     here = frozenset((APP,))
     first = planner.plan(ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, NETWORKS, here))
-    starting = replace(WEB, endpoints=WEB.endpoints[:1], others=WEB.endpoints[1:])
+    starting = replace(WEB, endpoints=WEB.endpoints[:1], inactive_endpoints=WEB.endpoints[1:])
     second = planner.plan(
         ClusterSnapshot(2, {WEB.service_id: starting}, NODES, dict(NETWORKS), here)
     )

@@ -33,7 +33,7 @@ WEB = ServiceEndpoints(
     service_id=ServiceId("web"),
     name="web",
     endpoints=(task("t1", N2, app="10.0.1.4"), task("t2", N3, app="10.0.1.5")),
-    others=(task("t3", N2, app="10.0.1.6", back="10.0.2.6"),),
+    inactive_endpoints=(task("t3", N2, app="10.0.1.6", back="10.0.2.6"),),
 )
 SNAPSHOT = ClusterSnapshot(1, {WEB.service_id: WEB}, NODES)
 

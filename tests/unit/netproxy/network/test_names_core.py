@@ -210,7 +210,7 @@ def test_last_tasks_of_removed_stack_never_resolve_to_another_stack() -> None:
 
     assert resolve_db(TWO_STACKS) == ("10.0.1.102",)
     terminating = ServiceEndpoints(
-        service_id=ZETA.service_id, name=ZETA.name, others=ZETA.endpoints
+        service_id=ZETA.service_id, name=ZETA.name, inactive_endpoints=ZETA.endpoints
     )
     assert resolve_db(snapshot(ALPHA, terminating)) == resolve_db(snapshot(ALPHA)) == ()
     # The stack is deployed again in the meantime.
@@ -329,7 +329,9 @@ def test_owners_of_a_name_are_listed() -> None:
 
 def test_starting_tasks_are_reachable_only_while_no_task_is_healthy() -> None:
     starting = replace(task("db", 2, back="10.0.1.2"), is_starting=True)
-    db = replace(service("db", 1, back=()), others=(starting, task("db", 3, back="10.0.1.3")))
+    db = replace(
+        service("db", 1, back=()), inactive_endpoints=(starting, task("db", 3, back="10.0.1.3"))
+    )
     assert db.reachable == (starting,)
     healthy = task("db", 1, back="10.0.1.1")
     assert replace(db, endpoints=(healthy,)).reachable == (healthy,)

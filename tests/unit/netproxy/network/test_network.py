@@ -689,7 +689,9 @@ def test_member_is_attached_once_it_can_resolve_its_own_names() -> None:
         await env.clock.sleep(0.5)
         assert not attaching.done()
         task = Endpoint(task_id=member.task_id, node_id=OWN[1], address="", name_rank=1)
-        service = ServiceEndpoints(service_id=member.service_id, name="web", others=(task,))
+        service = ServiceEndpoints(
+            service_id=member.service_id, name="web", inactive_endpoints=(task,)
+        )
         await network.apply(ClusterSnapshot(2, {service.service_id: service}, {}, NETWORKS))
         await env.clock.within(0.1, attaching)
 

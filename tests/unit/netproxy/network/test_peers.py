@@ -24,7 +24,7 @@ def _service(name: str, stack: str, group: str, *tasks: Endpoint) -> ServiceEndp
         stack=stack,
         budget_group=group,
         endpoints=tasks[:1],
-        others=tasks[1:],
+        inactive_endpoints=tasks[1:],
     )
 
 

@@ -255,7 +255,7 @@ def test_names_are_scoped_to_their_network_on_both_data_planes() -> None:
 
 def test_tasks_without_a_rank_have_names_only_while_healthy() -> None:
     endpoints = db(task(1), task(2, "stopping"))
-    others = tuple(replace(item, name_rank=0, hostname="") for item in endpoints.others)
-    client = Client(replace(endpoints, others=others))
+    others = tuple(replace(item, name_rank=0, hostname="") for item in endpoints.inactive_endpoints)
+    client = Client(replace(endpoints, inactive_endpoints=others))
     assert client.resolve("shop_db.2") is None
     assert client.resolve("members.db") == client.resolve("db-1") == at(1)

@@ -129,7 +129,7 @@ def test_client_source_port_is_not_reserved() -> None:
 def test_corrupt_reservation_file_is_reset(data: bytes) -> None:
     async def scenario() -> None:
         disk = MemoryDisk()
-        disk.files["held-ports"] = data
+        disk.files["reserved-ports"] = data
         async with Netproxy("a", disk=disk) as node:
             with listening(node.host):
                 assert await node.apply(state(node, published())) == (IN_USE,)

@@ -65,7 +65,7 @@ def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
         is_partial=True,
         files=(secret("a"),),
         files_removed=("x",),
-        logins=(LOGIN,),
+        credentials=(LOGIN,),
         has_credentials=True,
     )
     assert sequence.add(first) is None
@@ -75,7 +75,7 @@ def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
         sequence=1,
         files=(secret("a"), secret("b")),
         files_removed=("x",),
-        logins=(LOGIN,),
+        credentials=(LOGIN,),
         has_credentials=True,
     )
 
@@ -110,7 +110,7 @@ def test_increment_without_dependencies_does_not_update_them() -> None:
     assert withheld.update(empty) == []
     for change in (
         replace(empty, files=(secret("a"),), files_removed=("b",)),
-        replace(empty, logins=(LOGIN,), has_credentials=True),
+        replace(empty, credentials=(LOGIN,), has_credentials=True),
         replace(empty, has_credentials=True),
     ):
         assert withheld.update(change) == [UpdateDependencies(change)]
@@ -122,7 +122,7 @@ def test_increment_changes_files_and_complete_set_replaces_them() -> None:
         kind=AssignmentKind.COMPLETE,
         sequence=1,
         files=(secret("a"), secret("b")),
-        logins=(LOGIN,),
+        credentials=(LOGIN,),
         has_credentials=True,
     )
     dependencies.update(first)

@@ -109,7 +109,7 @@ class Managers:
             first.append(parent)
         others = [index for index in range(3) if index not in (*first, self.index)]
         return PulledSources(
-            first=self.cluster.addresses(first),
+            preferred=self.cluster.addresses(first),
             fallbacks=self.cluster.addresses(others),
             has_fallbacks=True,
         )

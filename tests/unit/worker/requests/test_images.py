@@ -35,7 +35,7 @@ class Resolver:
 
 
 def image_request(image: str, login: RegistryCredentials | None = LOGIN) -> ImageRequest:
-    return ImageRequest(request_id=f"of {image}", image=image, login=login)
+    return ImageRequest(request_id=f"of {image}", image=image, credentials=login)
 
 
 def test_each_request_gets_digest_or_error() -> None:

@@ -127,7 +127,7 @@ class Cleaner:
         pulled = PulledImage(
             id=image.id,
             names=(image.reference,),
-            used_ns=self._env.wall(),
+            used_at_ns=self._env.wall(),
             size_bytes=image.size_bytes,
             logins=logins,
         )

@@ -81,8 +81,8 @@ class HookRunner:
     async def _run_in_container(self, task: TrackedTask, hook: HookRun) -> str:
         name = f"docker-hook-{task.record.task_id}"
         hook_record = next((entry for entry in task.record.hooks if entry.name == hook.name), None)
-        if hook_record is not None and hook_record.why is not None:
-            return hook_record.why
+        if hook_record is not None and hook_record.reason is not None:
+            return hook_record.reason
         output = bytearray()
         reading: asyncio.Task[None] | None = None
         is_new = hook_record is None
@@ -100,7 +100,9 @@ class HookRunner:
             with contextlib.suppress(TimeoutError):
                 await self._env.clock.within(OUTPUT_DRAIN_S, asyncio.wait((reading,)))
         reason = _describe_failure(int(state["ExitCode"]), bytes(output).decode(errors="replace"))
-        await self._work.run_shielded(name, self._save_hook(task, replace(hook_record, why=reason)))
+        await self._work.run_shielded(
+            name, self._save_hook(task, replace(hook_record, reason=reason))
+        )
         return reason
 
     async def _raise_if_exited(self, task: TrackedTask) -> None:
@@ -116,7 +118,7 @@ class HookRunner:
         if not task.is_running:
             raise Retryable(TASK_EXITED)
         for previous in record.hooks:
-            if previous.why is None:
+            if previous.reason is None:
                 await probe.kill(self._api, self._env, previous.exec_id, record.container_id)
         spec = hook.hook
         if record.values is not None:

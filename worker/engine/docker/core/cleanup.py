@@ -41,7 +41,7 @@ class PulledImage(Struct, frozen=True, kw_only=True):
     id: str
     names: tuple[str, ...]
     """The references used to pull the image."""
-    used_ns: int
+    used_at_ns: int
     """Wall-clock time at which the image was last in use."""
     size_bytes: int = 0
     logins: tuple[str, ...] = ()
@@ -129,9 +129,11 @@ def with_pulled(record: ImageRecord, pulled: PulledImage) -> ImageRecord:
                 pulled,
                 names=tuple(sorted({*image.names, *pulled.names})),
                 logins=tuple(sorted({*image.logins, *pulled.logins})),
-                used_ns=max(pulled.used_ns, image.used_ns),
+                used_at_ns=max(pulled.used_at_ns, image.used_at_ns),
             )
-    most_recent = sorted((*other_images, pulled), key=lambda image: image.used_ns)[-RECORD_LIMIT:]
+    most_recent = sorted((*other_images, pulled), key=lambda image: image.used_at_ns)[
+        -RECORD_LIMIT:
+    ]
     return ImageRecord(images=tuple(sorted(most_recent, key=lambda image: image.id)))
 
 
@@ -139,7 +141,7 @@ def with_used(record: ImageRecord, used: Collection[str], wall_ns: int) -> Image
     """Return the record with the given image IDs marked as used at `wall_ns`."""
     return ImageRecord(
         images=tuple(
-            replace(image, used_ns=max(wall_ns, image.used_ns)) if image.id in used else image
+            replace(image, used_at_ns=max(wall_ns, image.used_at_ns)) if image.id in used else image
             for image in record.images
         )
     )
@@ -159,8 +161,8 @@ def plan(
     # Drop entries for images that were removed externally.
     record = ImageRecord(images=tuple(image for image in record.images if image.id in local))
     removals, spare = [], []
-    for image in sorted(record.images, key=lambda image: (image.used_ns, image.id)):
-        unused_s = (wall_ns - image.used_ns) / SECOND_NS
+    for image in sorted(record.images, key=lambda image: (image.used_at_ns, image.id)):
+        unused_s = (wall_ns - image.used_at_ns) / SECOND_NS
         if image.id in used:
             continue
         names = _pulled_names(image, local[image.id])

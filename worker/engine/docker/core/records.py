@@ -34,7 +34,7 @@ class HookRecord(Struct, frozen=True, kw_only=True):
 
     name: str
     exec_id: str
-    why: str | None = None
+    reason: str | None = None
     """Failure reason: "" if the hook succeeded, and None while it is running."""
 
 

@@ -125,7 +125,7 @@ class HookRunner:
         program = programs.Program(
             argv=hook_command(record, tools, self.boot_id, paths, spec.command),
             umask=shim.UMASK,
-            begins_pids=hook.is_pre_start and has_pid_namespace(record, tools),
+            creates_pid_namespace=hook.is_pre_start and has_pid_namespace(record, tools),
         )
         with pids.open_namespace(task, tools) as namespace, open(os.devnull, "r+b") as devnull:
             stdio = (lock, devnull.fileno(), devnull.fileno())

@@ -52,7 +52,7 @@ class Program(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The process's umask, or negative to inherit it."""
     leads_session: bool = True
     """Whether to start a new session."""
-    begins_pids: bool = False
+    creates_pid_namespace: bool = False
     """Whether to run as the first process of a new PID namespace."""
 
 
@@ -169,7 +169,7 @@ def spawn(program: Program, files: Sequence[int]) -> int:
     stdin, stdout, stderr, *pids = files
     if _KEYCTL is not None:
         _libc.syscall(_KEYCTL, _JOIN_SESSION_KEYRING, None)
-    with _pid_namespace(pids, create=program.begins_pids):
+    with _pid_namespace(pids, create=program.creates_pid_namespace):
         process = subprocess.Popen(
             program.argv,
             env={},

@@ -110,7 +110,7 @@ def _spawn(
     program = programs.Program(
         argv=(SHELL_PATH, str(directory / SCRIPT_FILE), boot_id, record.values.task_name),
         umask=UMASK,
-        begins_pids=has_pid_namespace(record, tools),
+        creates_pid_namespace=has_pid_namespace(record, tools),
     )
     log = os.open(directory / SHIM_LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
     try:

@@ -39,8 +39,8 @@ def test_denied_calls_do_not_crowd_out_allowed_calls() -> None:
             log.record_for(dora, EXEC, f"job.{number}", "")
         await env.clock.sleep(1)
         rows = list(store.tables.all(AuditEntry))
-        assert len([row for row in rows if row.refusal]) == audit.DENIED_LIMIT
-        allowed = Counter({row.subject: row.count for row in rows if not row.refusal})
+        assert len([row for row in rows if row.denial_reason]) == audit.DENIED_LIMIT
+        allowed = Counter({row.subject: row.count for row in rows if not row.denial_reason})
         assert allowed["web.1"] == 2
         assert allowed["db.1"] == 1
         assert allowed[audit.SEVERAL] == 2

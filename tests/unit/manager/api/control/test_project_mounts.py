@@ -360,8 +360,8 @@ def test_partial_deploy_does_not_split_an_absolute_bind_mount(tmp_path: Path, pa
     keys = f"}}, new: {{image: a, volumes: ['./{path}:/x']"
     whole = parse(tmp_path / "b", "./data:/data", keys=keys)
     with pytest.raises(CallError, match="may be the bind mount /home/anna/app/data of app_web"):
-        deploy(world, select_services(whole, ["new"]), is_partial=True)
+        deploy(world, select_services(whole, ["new"]), partial=True)
     assert deploy(world, whole).unchanged == ("app_web",)
     for name in ("new", "web"):
-        response = deploy(world, select_services(whole, [name]), is_partial=True)
+        response = deploy(world, select_services(whole, [name]), partial=True)
         assert response.unchanged == (f"app_{name}",)

@@ -127,9 +127,9 @@ def send_request(
 def cpu_fraction(report: Any) -> float:
     """Return the usage as a fraction of one CPU, computed the way the Docker CLI does."""
     now, before = report["cpu_stats"], report["precpu_stats"]
-    used_ns = now["cpu_usage"]["total_usage"] - before["cpu_usage"]["total_usage"]
+    used_at_ns = now["cpu_usage"]["total_usage"] - before["cpu_usage"]["total_usage"]
     system_ns = now["system_cpu_usage"] - before.get("system_cpu_usage", 0)
-    return float(used_ns / system_ns * now["online_cpus"])
+    return float(used_at_ns / system_ns * now["online_cpus"])
 
 
 @pytest.mark.parametrize(

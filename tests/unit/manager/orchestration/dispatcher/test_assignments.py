@@ -262,10 +262,10 @@ def test_credentials_are_sent_for_registries_of_active_tasks() -> None:
     )
     sent = SentAssignments()
     [first] = sent.update([task_of("p", "t0"), task_of("x", "t1")], source)
-    assert (first.logins, first.has_credentials) == ((), False)
+    assert (first.credentials, first.has_credentials) == ((), False)
     r, hub = source.login("r.io", ""), source.login("docker.io", "")
     [second] = sent.update([task_of("p", "t0"), task_of("a", "t2"), task_of("h", "t3")], source)
-    assert (second.logins, second.has_credentials) == ((hub, r), True)
+    assert (second.credentials, second.has_credentials) == ((hub, r), True)
     assert sent.update([task_of("p", "t0"), task_of("a", "t2"), task_of("h", "t3")], source) == []
     # A task may be waiting for the correct password to pull its image.
     source.passwords["r.io"] = "new"
@@ -273,11 +273,11 @@ def test_credentials_are_sent_for_registries_of_active_tasks() -> None:
     assert third == AssignmentSet(
         kind=AssignmentKind.INCREMENT,
         sequence=3,
-        logins=(hub, RegistryCredentials(server="r.io", username="u", password="new")),  # type: ignore[arg-type]
+        credentials=(hub, RegistryCredentials(server="r.io", username="u", password="new")),  # type: ignore[arg-type]
         has_credentials=True,
     )
     [last] = sent.update([task_of("p", "t0")], source)
-    assert (last.logins, last.has_credentials) == ((), True)
+    assert (last.credentials, last.has_credentials) == ((), True)
 
 
 def test_pre_start_hook_images_add_registries() -> None:

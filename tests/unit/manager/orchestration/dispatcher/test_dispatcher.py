@@ -351,7 +351,7 @@ def test_changed_credentials_are_sent_immediately_to_nodes_that_need_them() -> N
             name: [sent.assignments for sent in stream.messages(LeaderMessage) if sent.assignments]
             for name, stream in streams.items()
         }
-        passwords = [[login.password for login in sent.logins] for sent in sets["w1"]]
+        passwords = [[login.password for login in sent.credentials] for sent in sets["w1"]]
         assert passwords == [[], ["old"], ["new"]]
         assert [sent.sequence for sent in sets["w2"]] == [1]
 

@@ -129,7 +129,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "LogsHeader": {MATCHED: "format cluster_id node_id stream_id"},
     "LogPage": {MATCHED: "task_id", RELAYED: "position problem is_last", NESTED: "lines"},
     "LogLine": {RELAYED: "time_ns stream text"},
-    "CheckReaderRequest": {VALIDATED: "certificate", MATCHED: "digest repository login"},
+    "CheckReaderRequest": {VALIDATED: "certificate", MATCHED: "digest repository credentials_name"},
     "LocateImageRequest": {MATCHED: "digest"},
     "LocatePulledRequest": {MATCHED: "digest"},
     "GetImageNeedsRequest": {MATCHED: "references"},
@@ -191,7 +191,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "Probe": {RELAYED: "task_id node_id address latency_ns error"},
     "ReadBlobRequest": {
         VALIDATED: "image digest offset",
-        MATCHED: "repository login",
+        MATCHED: "repository credentials_name",
         SCALAR: "is_complete",
     },
     "BlobData": {VALIDATED: "data"},

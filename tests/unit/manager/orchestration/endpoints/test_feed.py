@@ -137,11 +137,14 @@ def visible_part(
             for e in endpoints
         )
 
-    endpoints, others = filter_attachments(service.endpoints), filter_attachments(service.others)
+    endpoints, others = (
+        filter_attachments(service.endpoints),
+        filter_attachments(service.inactive_endpoints),
+    )
     if not (service.ports or attachments or any(item.attachments for item in endpoints + others)):
         return None
     others = tuple(item for item in others if item.attachments)
-    return replace(service, networks=attachments, endpoints=endpoints, others=others)
+    return replace(service, networks=attachments, endpoints=endpoints, inactive_endpoints=others)
 
 
 class Manager:
@@ -355,7 +358,7 @@ def test_attached_tasks_are_sent_from_startup_until_termination() -> None:
     def task_ids() -> tuple[list[str], list[str]]:
         [frame] = manager.since(0)
         [web] = frame.services
-        return [e.task_id for e in web.endpoints], [e.task_id for e in web.others]
+        return [e.task_id for e in web.endpoints], [e.task_id for e in web.inactive_endpoints]
 
     assert task_ids() == ([], ["t1"])
     running = serving_task("t1", attachments=ON_NET1)

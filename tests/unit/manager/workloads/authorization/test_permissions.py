@@ -344,14 +344,14 @@ def test_users_can_query_their_permissions() -> None:
     own = Permissions(can_read_logs=True, revisions=(1,), exec_revisions=(1,))
     assert permissions_for(anna, "shop_web") == own
     limits = "deployer anna is limited to the stacks shop* and cannot access service 'bank_web' of"
-    assert permissions_for(anna, "bank_web") == Permissions(refusal=f"{limits} stack 'bank'")
+    assert permissions_for(anna, "bank_web") == Permissions(denial_reason=f"{limits} stack 'bank'")
     viewer_permissions = permissions_for(vera, "shop_web")
     assert (viewer_permissions.can_read_logs, viewer_permissions.revisions) == (True, ())
-    assert "permission denied for viewer vera" in viewer_permissions.refusal
+    assert "permission denied for viewer vera" in viewer_permissions.denial_reason
     assert not permissions_for(vera, "bank_web").can_read_logs
 
     def stack_denial(who: Caller, name: str) -> str:
-        return permissions.stack_permissions(world.tables, who, name).refusal
+        return permissions.stack_permissions(world.tables, who, name).denial_reason
 
     assert stack_denial(anna, "shop-new") == ""
     assert "cannot access stack 'bank'" in stack_denial(anna, "bank")

@@ -57,7 +57,7 @@ class Nodes:
     latency_s: float = 0.0
 
     async def query_image(self, node_id: NodeId, request: ImageRequest) -> ImageResponse:
-        self.queries.append((node_id, request.image, request.login))
+        self.queries.append((node_id, request.image, request.credentials))
         if node_id not in self.connected:
             raise Retryable("not connected")
         if node_id in self.unresponsive:

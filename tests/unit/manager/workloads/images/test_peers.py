@@ -55,26 +55,26 @@ def test_one_node_pulls_from_registry_and_others_form_a_tree() -> None:
     by_address = {
         node_address: peers
         for node_address, peers in sources(store).items()
-        if peers.first or peers.fallbacks
+        if peers.preferred or peers.fallbacks
     }
     assert len(by_address) == 10
-    [root] = (node_address for node_address, peers in by_address.items() if not peers.first)
+    [root] = (node_address for node_address, peers in by_address.items() if not peers.preferred)
     for node_address, peers in by_address.items():
-        assert node_address not in (*peers.first, *peers.fallbacks)
-        assert node_address == root or peers.first[-1] == root
-        assert len(peers.first) <= 3
-    nearest = [peers.first[0] for peers in by_address.values() if peers.first]
+        assert node_address not in (*peers.preferred, *peers.fallbacks)
+        assert node_address == root or peers.preferred[-1] == root
+        assert len(peers.preferred) <= 3
+    nearest = [peers.preferred[0] for peers in by_address.values() if peers.preferred]
     assert max(map(nearest.count, nearest)) == 2, "no node serves more than two peers"
     assert sum(peers.is_cache_node for peers in by_address.values()) == 2
     # Adding another node does not move the existing nodes in the tree.
-    assert sources(cluster(*range(11)))[root].first in ((), sources(store)[root].first)
+    assert sources(cluster(*range(11)))[root].preferred in ((), sources(store)[root].preferred)
 
 
 def test_peer_sources_have_no_cycles() -> None:
     """This must hold even if two managers see different sets of nodes."""
     some, all_ = sources(cluster(1, 2, 3, 5, 8)), sources(cluster(*range(12)))
     above = {
-        node_address: {*some[node_address].first, *all_[node_address].first}
+        node_address: {*some[node_address].preferred, *all_[node_address].preferred}
         for node_address in all_
     }
     for node_address in above:

@@ -268,7 +268,7 @@ def test_rate_limit_counts_bytes_written_not_request_size(monkeypatch: pytest.Mo
         await api.create("admin", "job", mode=job, schedule=daily, labels=labels)
         started_at = api.now()
         for turn in range(40):
-            await api.call("dora", "PauseJob", PauseJobRequest, ref="job", is_paused=turn % 2 == 0)
+            await api.call("dora", "PauseJob", PauseJobRequest, ref="job", pause=turn % 2 == 0)
         # 8 MB in total, of which the first 4 MiB are not delayed.
         assert 3 < api.now() - started_at < 4
 

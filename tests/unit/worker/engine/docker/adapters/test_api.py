@@ -104,7 +104,7 @@ def test_image_removal_has_no_timeout(tmp_path: Path, monkeypatch: pytest.Monkey
 
     async def body(url: str) -> None:
         disk = RealDisk(tmp_path / "agent")
-        record = ImageRecord(images=(PulledImage(id="sha256:1", names=("web:1",), used_ns=0),))
+        record = ImageRecord(images=(PulledImage(id="sha256:1", names=("web:1",), used_at_ns=0),))
         await disk.replace(RECORD_FILE, msgspec.json.encode(record))
         env = dataclasses.replace(new_env(), disk=disk)
         api = DockerApi(env, url)

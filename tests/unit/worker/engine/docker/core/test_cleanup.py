@@ -31,8 +31,8 @@ DIGEST = f"sha256:{'d' * 64}"
 
 
 def pulled(id_: str, *names: str, unused_h: float = 0.0) -> PulledImage:
-    used_ns = NOW_NS - int(unused_h * HOUR_NS)
-    return PulledImage(id=id_, names=names or (f"{id_}:1",), used_ns=used_ns)
+    used_at_ns = NOW_NS - int(unused_h * HOUR_NS)
+    return PulledImage(id=id_, names=names or (f"{id_}:1",), used_at_ns=used_at_ns)
 
 
 def local(id_: str, *tags: str, digests: tuple[str, ...] = ()) -> LocalImage:
