@@ -68,6 +68,9 @@ class ResticError(Exception):
         super().__init__(f"{summary}: {detail}" if summary else detail)
         self.failure = failure
         self.detail = detail
+        self.summary = summary or detail
+        """The message without restic's output, which may contain file names and addresses."""
+        self.output = detail if summary else ""
 
 
 def classify(*lines: str) -> ResticError:

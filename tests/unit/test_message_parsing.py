@@ -37,14 +37,12 @@ THIRD_PARTY = {
 """The functions that classify the messages of another program."""
 
 WORDING_ONLY = {
-    "manager/operations/backups/adapters/backend.py:_translate_errors",
     "skep/errors.py:relabel_field",
     "skep/explain/stacks.py:_with_name",
     "skep/stackfile/reader.py:describe",
     "skep/support/redaction.py:redact_log_line",
     "skep/swarmimport/services.py:read_leniently",
     "skep/ui/stacks.py:parse_problem",
-    "worker/backups/adapters/jobs.py:_report",
 }
 """The functions that only adjust how a message is displayed, such as to avoid a repetition."""
 

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING
 from skep.api import codec
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.backups import (
+    FAILURE_OUTPUT_LIMIT,
     JOB_HEARTBEAT_S,
     BackupAction,
     BackupJob,
+    BackupJobFailure,
     BackupResult,
     why_cannot_back_up,
 )
@@ -34,7 +36,26 @@ SILENCE_LIMIT_S = 12 * JOB_HEARTBEAT_S
 # Nodes enforce shorter limits, but are not trusted to.
 JOB_LIMIT_S = 50 * 3600.0
 MESSAGE_LIMIT = 2000
+# Enough for a `BackupJobFailure` in UTF-8.
+_DATA_LIMIT_BYTES = 5 * FAILURE_OUTPUT_LIMIT
 _COUNT_LIMIT = 1 << 62
+
+
+class JobFailed(CallError):
+    """A node reported that a job failed.
+
+    Attributes:
+        summary: The error without `output`.
+        output: The output of restic or the dump command, which may be sensitive.
+        failure: Why restic failed, if it did.
+    """
+
+    def __init__(self, summary: str, output: str = "", failure: Failure | None = None) -> None:
+        message = (": " if failure else "\n").join(filter(None, (summary, output)))
+        super().__init__(Code.FAILED_PRECONDITION, message)
+        self.summary = summary
+        self.output = output
+        self.failure = failure
 
 
 async def run_job(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResult:
@@ -44,8 +65,7 @@ async def run_job(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupRe
 
     Raises:
         CallError: UNAVAILABLE if the job did not start, UNKNOWN if it was interrupted, and
-            FAILED_PRECONDITION if it failed. Only the lines after the first can contain task
-            output. If restic failed, the detail "failure" is the value of a `Failure`.
+            FAILED_PRECONDITION if it failed. It is a `JobFailed` if the node reported the failure.
     """
     async with authorize_job(execs, node_id, job) as authorized:
         return await _run(execs, node_id, authorized)
@@ -69,7 +89,7 @@ async def _run(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResul
     stream = _JobStream(execs.env)
     try:
         await execs.run_on_node(stream, node_id, request, sessions)
-        return _parse_result(job, stream.data)
+        return _parse_result(job, stream.data[:MESSAGE_LIMIT])
     except Rejected:
         raise failed_precondition(f"node {node.name} sent an invalid result") from None
     except (CallError, StreamBroken) as error:
@@ -90,7 +110,7 @@ class _JobStream:
 
     async def send(self, frame: bytes) -> None:
         self.has_started = True
-        self.data = codec.decode(ExecOutput, frame).data[:MESSAGE_LIMIT] or self.data
+        self.data = codec.decode(ExecOutput, frame).data[:_DATA_LIMIT_BYTES] or self.data
         self._received.set()
 
     async def receive(self) -> bytes | None:
@@ -121,12 +141,20 @@ def _parse_result(job: BackupJob, data: bytes) -> BackupResult:
 
 
 def _translate_error(error: Exception, stream: _JobStream, node: Node) -> CallError:
-    text = str(error)[:MESSAGE_LIMIT]
-    message = "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
+    message = _sanitize(str(error))
     if isinstance(error, CallError) and not stream.has_started:
         return CallError(Code.UNAVAILABLE, message)
     if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
-        failure = stream.data.decode(errors="replace")
-        details = {"failure": failure} if failure in {kind.value for kind in Failure} else {}
-        return CallError(Code.FAILED_PRECONDITION, message, details)
+        try:
+            details = codec.decode(BackupJobFailure, stream.data)
+        except Rejected:
+            return JobFailed(message)
+        failure = next((kind for kind in Failure if kind.value == details.failure), None)
+        return JobFailed(message, _sanitize(details.output), failure)
     return CallError(Code.UNKNOWN, f"lost connection to node {node.name}")
+
+
+def _sanitize(text: str) -> str:
+    return "".join(
+        char if char.isprintable() or char == "\n" else "?" for char in text[:MESSAGE_LIMIT]
+    )

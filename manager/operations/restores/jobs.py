@@ -19,7 +19,7 @@ from skep.manager.database.store.core.authors import act_for, is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.access import repository_for_worker
-from skep.manager.operations.backups.jobs import run_job
+from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.placement import get_volume
@@ -54,7 +54,7 @@ async def run_current_job(execs: ExecProxy, operation: Operation, restore: Resto
         return JobResult(
             error=error.message or "the job failed",
             is_interrupted=error.code in (Code.UNAVAILABLE, Code.UNKNOWN),
-            is_corrupt=error.details.get("failure") == Failure.DAMAGED.value,
+            is_corrupt=isinstance(error, JobFailed) and error.failure is Failure.DAMAGED,
         )
     path = result.kept_path
     return JobResult(warning=path and f"the node's earlier files were moved to {path}")

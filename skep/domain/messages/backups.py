@@ -87,6 +87,20 @@ class BackupResult(Struct, frozen=True, kw_only=True):
     """For COMMIT, the directory on the node with the previous files, if any were kept."""
 
 
+FAILURE_OUTPUT_LIMIT = 2000
+
+
+class BackupJobFailure(Struct, frozen=True, kw_only=True):
+    """The details of a failed `BackupJob`, which precede its error."""
+
+    failure: str = ""
+    """If restic failed, the value of a `skep.restic.errors.Failure`."""
+    output: str = ""
+    """Up to `FAILURE_OUTPUT_LIMIT` characters from restic or the dump command. Unlike the error,
+    they may contain file names and task output.
+    """
+
+
 def why_cannot_back_up(node: Node, *, needs_restic: bool = True) -> str:
     """Return why a node cannot run backup jobs, or "" if it can."""
     state = lookup(node.description.attributes, RESTIC_ATTRIBUTE)

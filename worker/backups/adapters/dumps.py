@@ -45,6 +45,15 @@ _SAVE = _CHOOSE_SHELL + '$shell -c "$1" </dev/null || exit\nprintf %s "$2"\nread
 _LOAD = _CHOOSE_SHELL + '$shell -c "$1" || exit\necho "$2 $(wc -c)"'
 
 
+class CommandFailed(Rejected):
+    """A dump or restore command failed. `output` is the end of its stderr."""
+
+    def __init__(self, summary: str, output: str) -> None:
+        super().__init__(f"{summary}\n{output}".strip())
+        self.summary = summary
+        self.output = output
+
+
 async def save(env: Env, restic: Restic, start: StartCommand, job: BackupJob) -> BackupResult:
     """Save the output of the job's command as a snapshot.
 
@@ -107,10 +116,10 @@ class _Command:
         except TimeoutError:
             raise self.error(f"wrote nothing for {silence_s:g} s") from None
 
-    def error(self, problem: str) -> Rejected:
-        """Return an error that has the end of the command's stderr after its first line."""
+    def error(self, problem: str) -> CommandFailed:
+        """Return an error that includes the end of the command's stderr."""
         stderr = self._stderr.decode(errors="replace").strip()
-        return Rejected(f"the {self._name} command {problem}\n{stderr}".strip())
+        return CommandFailed(f"the {self._name} command {problem}", stderr)
 
     async def _read(self) -> bytes | None:
         while True:

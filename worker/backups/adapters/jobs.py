@@ -16,7 +16,14 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.base import TaskId, replace
-from skep.domain.messages.backups import JOB_HEARTBEAT_S, BackupAction, BackupJob, BackupResult
+from skep.domain.messages.backups import (
+    FAILURE_OUTPUT_LIMIT,
+    JOB_HEARTBEAT_S,
+    BackupAction,
+    BackupJob,
+    BackupJobFailure,
+    BackupResult,
+)
 from skep.domain.messages.execution import ExecOutput, ExecSpec
 from skep.domain.messages.logs import LogStream
 from skep.domain.volumes import volume_name_problem
@@ -28,6 +35,7 @@ from skep.rpc.peers import PeerStreams
 from skep.rpc.tunnel import open_tunnel
 from skep.runtime.env import Env
 from skep.worker.backups.adapters import dumps
+from skep.worker.backups.adapters.dumps import CommandFailed
 from skep.worker.backups.adapters.location import VolumeLocator
 from skep.worker.backups.adapters.protocol import HelperRequest, HelperResponse
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
@@ -120,12 +128,15 @@ class BackupJobs:
     async def _report(self, job: BackupJob) -> list[ExecOutput]:
         try:
             outputs = [ExecOutput(data=codec.encode(await self.run(job)), exit_code=0)]
-        except ResticError as error:
-            failure = ExecOutput(data=error.failure.value.encode())
-            outputs = [failure, ExecOutput(problem=str(error))]
+        except (ResticError, CommandFailed) as error:
+            details = BackupJobFailure(
+                failure=error.failure.value if isinstance(error, ResticError) else "",
+                output=error.output[:FAILURE_OUTPUT_LIMIT],
+            )
+            outputs = [ExecOutput(data=codec.encode(details)), ExecOutput(problem=error.summary)]
         except (Rejected, Retryable, Fatal, CallError, OSError) as error:
             outputs = [ExecOutput(problem=str(error) or type(error).__name__)]
-        result = outputs[-1].problem.partition("\n")[0] or "done"
+        result = outputs[-1].problem or "done"
         log.info(
             "volume=%s operation=%s action=%s result=%s",
             *(job.volume, job.operation_id, job.action.value, result),

@@ -24,7 +24,7 @@ from skep.manager.operations.backups.core.runs import (
     RepositoryDamaged,
 )
 from skep.manager.operations.backups.core.sources import RunningTask
-from skep.manager.operations.backups.jobs import run_job
+from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.manager.operations.backups.store_jobs import connect_repository, run_store_job
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
@@ -122,20 +122,15 @@ class ResticBackend:
         """Raise BackupFailed, with file names, addresses and task output only in its detail."""
         try:
             yield
-        except ResticError as error:
-            raise self._describe(location, error.failure, str(error)) from None
+        except (ResticError, JobFailed) as error:
+            raise self._describe(location, error) from None
         except CallError as error:
-            if failure := error.details.get("failure"):
-                raise self._describe(location, Failure(failure), error.message) from None
-            message, _, output = error.message.partition("\n")
-            raise BackupFailed(message, printable(output)) from None
+            raise BackupFailed(error.message) from None
 
-    def _describe(self, location: RepositoryLocation, failure: Failure, text: str) -> BackupFailed:
-        first_line, _, output = text.partition("\n")
-        summary, _, cause = first_line.partition(": ")
-        detail = printable(f"{cause} {output}").strip()
-        if failure is Failure.NOT_INSTALLED:
-            return BackupFailed(first_line)
+    def _describe(
+        self, location: RepositoryLocation, error: ResticError | JobFailed
+    ) -> BackupFailed:
+        failure = error.failure
         if failure is Failure.WRONG_PASSWORD and not any(
             backup.repository == location for backup in self._execs.store.tables.all(Backup)
         ):
@@ -144,7 +139,9 @@ class ResticBackend:
                 "different bucket or path"
             )
         is_damage = failure in (Failure.DAMAGED, Failure.MISSING, Failure.WRONG_PASSWORD)
-        return (RepositoryDamaged if is_damage else BackupFailed)(summary, detail)
+        return (RepositoryDamaged if is_damage else BackupFailed)(
+            error.summary, printable(error.output)
+        )
 
 
 class _HookStream(NullStream):

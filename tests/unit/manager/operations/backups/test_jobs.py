@@ -10,8 +10,9 @@ from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, BackupAction, BackupJob, BackupResult
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code
-from skep.manager.operations.backups.jobs import run_job
+from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.restic.errors import Failure, ResticError
+from skep.worker.backups.adapters.dumps import CommandFailed
 from skep.worker.backups.adapters.jobs import BackupJobs
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from tests.sim.environment.world import World, simulate
@@ -63,9 +64,16 @@ def test_heartbeats_keep_a_long_job_alive() -> None:
 
 def test_restic_failure_reaches_the_leader() -> None:
     error = run(ResticError(Failure.FULL, "\x1b" * 10_000))
-    assert isinstance(error, CallError)
-    assert (error.code, error.details) == (Code.FAILED_PRECONDITION, {"failure": "full"})
-    assert error.message == "out of space: ".ljust(2000, "?")
+    assert isinstance(error, JobFailed)
+    assert (error.failure, error.summary) == (Failure.FULL, "out of space")
+    assert error.message == "out of space: " + "?" * 2000
+
+
+def test_output_of_a_dump_command_is_kept_apart_from_the_summary() -> None:
+    error = run(CommandFailed("the dump command exited with code 1", "password: é\nsecret"))
+    assert isinstance(error, JobFailed)
+    assert (error.failure, error.summary) == (None, "the dump command exited with code 1")
+    assert error.output == "password: é\nsecret"
 
 
 @pytest.mark.parametrize(
