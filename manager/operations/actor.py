@@ -106,6 +106,8 @@ class OperationController(Reconciler):
             unreachable=leader.unreachable_managers(),
             leading_ns=int((self.env.now() - self._started_at) * SECOND_NS),
             silent_ns=(lambda task: None) if dispatcher is None else dispatcher.silent_ns,
+            learners=leader.learners(),
+            releases=leader.releases,
             is_connected=lambda node_id: bool(dispatcher and dispatcher.session_of(node_id)),
         )
         return Step(tx, operation_id, self.env.ids.new_id, facts)

@@ -22,6 +22,10 @@ def load_driver(kind: OperationKind) -> Driver[Any] | None:
             from skep.manager.operations.reboots.driver import REBOOT
 
             return REBOOT
+        case OperationKind.UPGRADE:
+            from skep.manager.operations.upgrades.driver import UPGRADE
+
+            return UPGRADE
         case OperationKind.BACKUP:
             from skep.manager.operations.backups.driver import BACKUP
 

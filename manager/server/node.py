@@ -38,7 +38,6 @@ from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.forward import ForwardProxy
 from skep.manager.cluster.nodeproxy.images import ImageHandlers, PushProxy
 from skep.manager.cluster.nodeproxy.task_ops import TaskOperations
-from skep.manager.cluster.nodeproxy.upgrades import UpgradeProxy
 from skep.manager.cluster.nodeproxy.volumes import VolumeOperations
 from skep.manager.cluster.timeseries.core.retention import TimeSeriesStorage
 from skep.manager.cluster.timeseries.service import TimeSeriesService
@@ -48,6 +47,7 @@ from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.manager.database.rpc.calls import CallStream
 from skep.manager.database.rpc.shared import WithStreams
 from skep.manager.database.store.store import Store
+from skep.manager.operations.upgrades.uploads import UpgradeProxy
 from skep.manager.orchestration.endpoints import service as endpoints
 from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.manager.orchestration.identity.authorizer import Authorizer
@@ -111,6 +111,8 @@ class ManagerNode:
         )
         self.store.attach(self.raft)
         self.leader.unreachable_managers = self._list_unreachable_managers
+        self.leader.learners = self._list_learners
+        self.leader.releases[config.node_id] = config.release
         self._authorizer.members = lambda: self.raft.members
         barrier = ReadBarrier(env, self.store, self.leader)
         self._authorizer.sync_with_leader = partial(barrier.wait, after_write=True)
@@ -242,6 +244,9 @@ class ManagerNode:
         members = self.raft.members.members
         return frozenset(member.node_id for member in members if member.raft_id in lost)
 
+    def _list_learners(self) -> frozenset[str]:
+        return frozenset(row.node_id for row in self.raft.members.members if not row.is_voter)
+
     def _listen_address(self, address: str) -> str:
         host = self.config.listen
         return format_address((host, parse_address(address)[1])) if host else address
@@ -284,7 +289,7 @@ class ManagerNode:
             **LogBroker(env, store, leader, config.cluster_id, note).streams(),
             **Backups(env, store, note, config.cluster_id, config.release).streams(leader),
             **execs.streams(),
-            **UpgradeProxy(env, store, execs, note).streams(leader),
+            **UpgradeProxy(execs).streams(),
             **self._volumes.streams(leader),
             **TaskOperations(execs).streams(leader),
             **AttachProxy(execs).streams(leader),

@@ -60,6 +60,7 @@ from skep.domain.rows import (
     reboots,
     recovery,
     stacks,
+    upgrades,
     users,
 )
 
@@ -173,6 +174,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "PlanDrain": Method(moves.PlanDrainRequest, moves.PlanDrainResponse),
         "PlanReboot": Method(reboots.PlanRebootRequest, reboots.PlanRebootResponse),
         "RebootNodes": Method(reboots.RebootNodesRequest, operations.Operation),
+        "UpgradeNodes": Method(upgrades.UpgradeNodesRequest, operations.Operation),
         "PlanRebalance": Method(rebalance.PlanRebalanceRequest, rebalance.PlanRebalanceResponse),
         "StartRebalance": Method(rebalance.StartRebalanceRequest, rebalance.Rebalance),
         "CancelRebalance": Method(rebalance.CancelRebalanceRequest, rebalance.Rebalance),

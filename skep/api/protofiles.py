@@ -103,8 +103,9 @@ COMMENTS = {
     "Identity/GetJoinToken": "This and the following methods are called by admins.",
     "Execution": f"{_ANY_MANAGER} If the command cannot be started, the stream ends with an error.",
     "Execution/Upgrade": (
-        "Installs a Skep package on a node as root. The client can send the package after the "
-        "second response. The stream breaks when the node's daemons restart."
+        "Sends a Skep package to the node that an upgrade is waiting for, which installs it as "
+        "root. The client can send the package after the second response. The stream breaks when "
+        "the node's daemons restart."
     ),
     "Execution/AccessVolume": (
         "Backs up, restores, deletes or measures a volume's files on a node that stores them."

@@ -156,7 +156,7 @@ async def open_push_stream(caller: Caller, request: PushRequest) -> Execution:
 
 
 async def upgrade(caller: Caller, node: str, release: str, data: bytes) -> None:
-    """Send an upgrade package to a node; see `Nodes.upgrade`."""
+    """Send an upgrade package to a node; see `Nodes.upload_package`."""
     package = ReleasePackage(
         release=release, size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
     )

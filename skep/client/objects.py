@@ -6,6 +6,7 @@ was acknowledged earlier. With `allow_stale`, they return the connected manager'
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -59,6 +60,8 @@ from skep.domain.messages.control import (
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Network, Revision, Service, Task
+from skep.domain.rows.operations import Operation
+from skep.domain.rows.upgrades import Upgrade, UpgradeNodesRequest, UpgradePackage
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import (
     DOCKER,
@@ -218,26 +221,65 @@ class Nodes(ResourceClient):
         )
         return await self._caller.call("UpdateNode", request, Node)
 
-    async def upgrade(self, ref: str, release: str, package: bytes) -> None:
-        """Install a Skep package on a node and restart its daemons. Tasks keep running.
+    async def upgrade(
+        self,
+        release: str,
+        packages: Mapping[str, bytes],
+        *,
+        nodes: Sequence[str] | None = None,
+        timeout_s: float | None = None,
+    ) -> Operation:
+        """Start installing a release on one node at a time, or join the same upgrade in progress.
 
-        The upgrade is complete when the node's description, and its manager if it has one, report
-        `release`.
+        The cluster does not store the packages. Call `upload_package` whenever the operation's
+        `upgrade.needs_upload` is set. Tasks keep running.
 
         Args:
-            ref: Name, ID, or unique ID prefix of the node.
-            release: The Skep version in the package.
-            package: Contents of the Debian package.
+            release: The Skep version in the packages.
+            packages: Contents of the Debian package for each architecture, such as "amd64".
+            nodes: Names or IDs of the nodes. Defaults to all nodes.
+            timeout_s: How long each node may take to receive its package, and then to report the
+                release. Defaults to 15 minutes.
+
+        Returns:
+            The operation. See `Operations.wait`.
 
         Raises:
-            NotFound: The node does not exist.
-            FailedPrecondition: The node is not connected or rejected the package, or a reboot is
-                in progress.
-            OutcomeUnknown: The connection was lost. This is normal, because the agent usually
-                restarts before it can respond.
+            NotFound: A node does not exist.
+            InvalidArgument: `timeout_s` is not between 10 seconds and 24 hours.
+            FailedPrecondition: A node is down or has no agent or no package, or a different
+                upgrade is in progress.
             PermissionDenied: The caller is not an admin.
         """
-        await execution.upgrade(self._caller, ref, release, package)
+        request = UpgradeNodesRequest(
+            request_id=self._caller.ids.new_id(),
+            release=release,
+            packages=tuple(
+                UpgradePackage(arch=arch, sha256=hashlib.sha256(data).hexdigest())
+                for arch, data in packages.items()
+            ),
+            nodes=tuple(nodes or ()),
+            all=nodes is None,
+            timeout_ns=None if timeout_s is None else int(timeout_s * SECOND_NS),
+        )
+        return await self._caller.call("UpgradeNodes", request, Operation)
+
+    async def upload_package(self, upgrade: Upgrade, packages: Mapping[str, bytes]) -> None:
+        """Send the current node of an upgrade its package, which the node then installs.
+
+        Args:
+            upgrade: The current state of the operation.
+            packages: The packages that the upgrade was started with.
+
+        Raises:
+            FailedPrecondition: The upgrade is not waiting for this package, another client is
+                sending it, or the node has rejected it, which also fails the operation.
+            Unavailable: Nothing was installed, and the upload can be repeated.
+            OutcomeUnknown: The connection was lost. This is normal, because the agent usually
+                restarts before it can respond.
+        """
+        target = upgrade.pending[0]
+        await execution.upgrade(self._caller, target.id, upgrade.release, packages[target.arch])
 
     async def remove(self, ref: str, *, force: bool = False) -> RemoveResponse:
         """Remove a worker node that is down, and revoke its certificates.

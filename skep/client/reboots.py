@@ -35,8 +35,7 @@ class Reboots(ResourceClient):
 
         Raises:
             NotFound: A node does not exist.
-            FailedPrecondition: A node is down or cannot be rebooted, or a reboot or upgrade is in
-                progress.
+            FailedPrecondition: A node is down or cannot be rebooted, or a reboot is in progress.
         """
         request = PlanRebootRequest(nodes=tuple(nodes), all=all)
         return (await self._caller.call("PlanReboot", request, PlanRebootResponse)).interruptions

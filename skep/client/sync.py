@@ -115,6 +115,7 @@ class Nodes(Blocking[objects.Nodes]):
     snapshot = blocking(objects.Nodes.snapshot)
     update = blocking(objects.Nodes.update)
     upgrade = blocking(objects.Nodes.upgrade)
+    upload_package = blocking(objects.Nodes.upload_package)
     remove = blocking(objects.Nodes.remove)
     accept_duplicate = blocking(objects.Nodes.accept_duplicate)
     dismiss_duplicate = blocking(objects.Nodes.dismiss_duplicate)

@@ -287,6 +287,7 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
         read("PlanDrain", {"nodes": ["nothing"]}, {}, fails="NOT_FOUND"),
         read("PlanReboot", {"nodes": ["nothing"]}, {}, fails="NOT_FOUND"),
         write("RebootNodes", {"nodes": ["nothing"]}, fails="NOT_FOUND"),
+        write("UpgradeNodes", {"release": "9.0.0", "nodes": ["nothing"]}, fails="NOT_FOUND"),
         write("CancelRebalance", {}, fails="FAILED_PRECONDITION"),
         write("SetAutoRebalance", {}),
         read("PlanRebalance", {}, {}),

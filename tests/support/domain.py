@@ -61,6 +61,7 @@ from skep.domain.rows import (
     recovery,
     stacks,
     updates,
+    upgrades,
     users,
 )
 from skep.domain.rows import autoscale as autoscalerows
@@ -88,6 +89,7 @@ from skep.domain.spec import backups as backupspecs
 MODULES = (
     netproxy_errors,
     rebootsrows,
+    upgrades,
     operations,
     rebalance,
     datapaths,

@@ -13,7 +13,6 @@ from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     REBOOT_ATTRIBUTE,
     REBOOT_ERROR_ATTRIBUTE,
-    RELEASE_ATTRIBUTE,
     Availability,
     Node,
 )
@@ -39,7 +38,6 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import LeaderFacts, Step
 from skep.manager.operations.reboots.core import api, checks
 from skep.manager.orchestration.dispatcher.core.nodes import directive_for, register
-from skep.manager.orchestration.upgrades import acquire_lease
 from skep.manager.workloads.resources.core.autolock import ROW_ID
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, serving
@@ -415,18 +413,3 @@ def test_removed_node_stops_the_reboot(stage: Stage) -> None:
     run(stage)
     stage.store.commit(lambda tx: tx.remove(Node, "n1"))
     assert describe_status(run(stage)) == "n1 was removed from the cluster"
-
-
-@pytest.mark.parametrize(("reported", "blocked_s"), [("new", 30), ("old", 900)])
-def test_upgrade_prevents_reboots_until_its_lease_expires(
-    stage: Stage, reported: str, blocked_s: int
-) -> None:
-    stage.store.commit(lambda tx: acquire_lease(tx, NodeId("n2"), "new"))
-    boot(stage, "n2", "first", (RELEASE_ATTRIBUTE, reported))
-    reconnect(stage, "n2")
-    stage.advance(blocked_s - 1)
-    reconnect(stage, "n2")
-    with pytest.raises(CallError, match="an upgrade of n2"):
-        start(stage, "n1")
-    stage.advance(2)
-    start(stage, "n1")

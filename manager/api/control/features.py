@@ -65,6 +65,12 @@ def _load_reboots() -> Sequence[Handler]:
     return api.reboot_nodes, reads.plan_reboot
 
 
+def _load_upgrades() -> Sequence[Handler]:
+    from skep.manager.operations.upgrades.core import api
+
+    return (api.upgrade_nodes,)
+
+
 def _load_rebalancing() -> Sequence[Handler]:
     from skep.manager.operations.rebalance import reads
     from skep.manager.operations.rebalance.core import api
@@ -128,6 +134,7 @@ FEATURES: Mapping[str, FeatureMethod] = {
     **_declare(_load_operations, writes="CancelOperation", reads="ListOperations GetOperation"),
     **_declare(_load_moves, writes="MoveVolumes RemoveOldCopy", reads="PlanDrain"),
     **_declare(_load_reboots, writes="RebootNodes", calls="PlanReboot"),
+    **_declare(_load_upgrades, writes="UpgradeNodes"),
     **_declare(
         _load_rebalancing,
         writes="StartRebalance CancelRebalance SetAutoRebalance",

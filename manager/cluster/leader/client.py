@@ -63,6 +63,10 @@ class LeaderClient:
         self.links: Transport | None = None
         # On the leader, returns the node IDs of the managers that do not respond to it.
         self.unreachable_managers: Callable[[], frozenset[str]] = frozenset
+        # Returns the node IDs of the managers that do not vote yet.
+        self.learners: Callable[[], frozenset[str]] = frozenset
+        # The release of this manager and, on the leader, of each manager that has reported to it.
+        self.releases: dict[str, str] = {}
         # On the leader, called with each manager's report on its netproxies.
         self.on_netproxies: Callable[[NodeId, tuple[NetproxyProgress, ...]], None] | None = None
         self._env = env

@@ -77,6 +77,7 @@ class StatusReporter(Actor[Hashable]):
             applied_version=self._store.version,
             netproxies=progress,
             feature_level=FEATURE_LEVEL,
+            release=leader.releases.get(self._me, ""),
         )
         try:
             response = await leader.call(
@@ -108,6 +109,7 @@ class StatusReporter(Actor[Hashable]):
         if self._leader.dispatcher is None:
             raise failed_precondition("this manager is not the leader")
         self._feature_levels[report.node_id] = report.feature_level
+        self._leader.releases[report.node_id] = report.release
         if self._leader.on_netproxies is not None:
             self._leader.on_netproxies(report.node_id, report.netproxies)
         suspects = self._leader.dispatcher.paths.suspects

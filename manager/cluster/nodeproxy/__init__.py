@@ -1,4 +1,4 @@
 """The `skep.v1.Execution` service, which proxies client streams to nodes.
 
-It serves exec, stats, file copies, volume operations, image pushes and node upgrades.
+It serves exec, stats, file copies, volume operations and image pushes.
 """

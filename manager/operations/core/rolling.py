@@ -2,17 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.operations import OperationWait, WaitReason
+from skep.errors import invalid_field
+from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
 from skep.manager.workloads.resources.core.autolock import unlock_key
+from skep.manager.workloads.resources.core.find import find
 
 # Raft assumes that all peers are reachable for `leader_fallback_s` (one second) after an election.
 NEW_LEADER_NS = 3 * SECOND_NS
+MIN_TIMEOUT_NS, MAX_TIMEOUT_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
+
+
+def select_nodes(view: View, refs: Sequence[str], *, is_all: bool) -> list[Node]:
+    """Return the named nodes in the given order, or all nodes with the workers first.
+
+    Raises:
+        CallError: A node does not exist.
+        Rejected: Both or neither of `refs` and `is_all` are set.
+    """
+    if is_all == bool(refs):
+        raise invalid_field("nodes", "specify either some nodes or all nodes")
+    if is_all:
+        return sorted(view.all(Node), key=lambda node: (bool(node.control_address), node.name))
+    return list({node.id: node for node in (find(view, Node, ref) for ref in refs)}.values())
+
+
+def check_timeout(timeout_ns: int) -> None:
+    """Raise Rejected if the timeout for each node is out of range."""
+    if not MIN_TIMEOUT_NS <= timeout_ns <= MAX_TIMEOUT_NS:
+        raise invalid_field("timeout_ns", "must be between 10s and 24h")
 
 
 def claim_node(step: Step[Any], node_id: str) -> bool:
@@ -26,6 +51,12 @@ def find_election_wait(step: Step[Any], node: Node) -> OperationWait | None:
     if node.control_address and step.leader.leading_ns < NEW_LEADER_NS:
         return OperationWait(reason=WaitReason.ELECTION)
     return None
+
+
+def wait_for_connection(node: Node) -> OperationWait:
+    """Return the wait for a node that has no session."""
+    detail = f"{node.name} is not connected"
+    return OperationWait(reason=WaitReason.NODE, subject=node.name, detail=detail)
 
 
 def wait_for_manager(step: Step[Any], node: Node) -> OperationWait:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from skep.domain.base import NodeId, Struct, replace
@@ -34,6 +35,10 @@ class LeaderFacts(NamedTuple):
     """Returns the time since a task's node was last heard from, or None if the task's status is
     not from the node's current session.
     """
+    learners: Collection[str] = ()
+    """The node IDs of the managers that do not vote yet."""
+    releases: Mapping[str, str] = MappingProxyType({})
+    """The Skep version that each manager has last reported, by node ID."""
     is_connected: Callable[[NodeId], bool] = lambda node_id: True
     """Returns whether a node has a session with this leader."""
 

@@ -16,7 +16,7 @@ async def plan_reboot(context: ApiContext, request: PlanRebootRequest) -> PlanRe
     """Return what a reboot would interrupt. It runs on the leader, which monitors the managers."""
     view, unreachable = context.store.tables, context.leader.unreachable_managers()
     interruptions: list[Interruption] = []
-    for node in select_nodes(view, request.nodes, context.store.wall_ns, is_all=request.all):
+    for node in select_nodes(view, request.nodes, is_all=request.all):
         interruptions += list_interruptions(view, node, unreachable)
         # Each node takes a pass over all tasks, and the leader must stay responsive.
         await context.env.clock.sleep(0.0)

@@ -76,7 +76,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "ContinueRecovery ResumeCluster "
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes RemoveOldCopy PlanDrain "
-            "PlanReboot RebootNodes "
+            "PlanReboot RebootNodes UpgradeNodes "
             "PlanRebalance StartRebalance CancelRebalance SetAutoRebalance GetRebalance "
             "AcceptDuplicate DismissDuplicate "
             "AddChannel TestChannel RemoveChannel GetNotifications "

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Iterable
 
 from skep.cli.terminal import output
 from skep.client import Cluster
@@ -12,31 +13,40 @@ from skep.explain.operations import describe_progress, display_id
 from skep.explain.text import printable
 
 
-async def follow(
+async def follow(  # noqa: PLR0913
     cluster: Cluster,
     operation: Operation,
     *,
     timeout_s: float | None = None,
     quiet: bool = False,
     on_change: Callable[[Operation], object] = lambda operation: None,
+    list_results: Callable[[Operation], Iterable[str]] = lambda operation: (),
 ) -> Operation:
     """Wait until an operation has completed, and return it.
 
-    Neither Ctrl-C nor a lost connection affects the operation.
+    Neither Ctrl-C nor a lost connection affects the operation. `on_change` may be a coroutine
+    function. Each line that `list_results` returns is printed once, as soon as it appears.
 
     Raises:
         OperationFailed: It has failed or was canceled.
         NotConverged: The timeout expired.
     """
     progress = output.Progress(quiet=quiet)
+    printed = set[str]()
 
-    def report(current: Operation | None) -> None:
+    async def report(current: Operation | None) -> None:
         if current is None:
             progress.update(f"{printable(operation.title)}: no manager responds; still waiting")
             return
-        on_change(current)
+        for line in list_results(current):
+            if line not in printed:
+                printed.add(line)
+                progress.done()
+                print(line, flush=True)
         if not current.is_finished:
             progress.update(describe_progress(current))
+        if inspect.isawaitable(result := on_change(current)):
+            await result
 
     try:
         completed = await cluster.operations.wait(

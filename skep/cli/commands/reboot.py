@@ -18,23 +18,20 @@ def reboot(options: NodeRebootOptions) -> None:
     """Reboot nodes one at a time. Print each rebooted node or, if detached, the operation."""
     if bool(options.refs) == options.all:
         raise Failure("specify either nodes or --all", Exit.USAGE)
-    printed = 0
-
-    def report(operation: Operation) -> None:
-        nonlocal printed
-        assert operation.reboot is not None, operation.id
-        for name in operation.reboot.done[printed:]:
-            print(name, flush=True)
-        printed = len(operation.reboot.done)
 
     async def script(cluster: Cluster) -> None:
         started = await _start(cluster, options)
         if options.detach:
             print(operation_wait.display_id(started))
         else:
-            await operation_wait.follow(cluster, started, on_change=report)
+            await operation_wait.follow(cluster, started, list_results=_list_rebooted)
 
     session.run(options, script)
+
+
+def _list_rebooted(operation: Operation) -> tuple[str, ...]:
+    assert operation.reboot is not None, operation.id
+    return operation.reboot.done
 
 
 async def _start(cluster: Cluster, options: NodeRebootOptions) -> Operation:

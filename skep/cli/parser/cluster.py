@@ -340,7 +340,6 @@ def add_unlock_key_flag(command: Parser) -> None:
 
 
 # An installation takes about 30 seconds on a small machine.
-INSTALLATION_TIMEOUT_S = 300.0
 
 
 class UpgradeOptions(ClusterOptions):
@@ -349,7 +348,7 @@ class UpgradeOptions(ClusterOptions):
     files: list[str]
     all: bool
     nodes: list[str]
-    timeout: float
+    timeout_s: float | None
 
 
 def upgrade(upgrade: Parser) -> None:
@@ -358,5 +357,5 @@ def upgrade(upgrade: Parser) -> None:
     target(upgrade).refs("FILE", "Skep Debian packages, one per architecture", "files")
     upgrade.switch("--all", "upgrade all nodes, one at a time")
     upgrade.values("--node", "NODE", "node to upgrade; can be repeated", dest="nodes")
-    text = f"how long to wait for each node (default: {INSTALLATION_TIMEOUT_S:g}s)"
-    upgrade.value("--timeout", "DURATION", text, type=seconds, default=INSTALLATION_TIMEOUT_S)
+    text = "how long a node may take to receive the package, and then to install it (default: 15m)"
+    upgrade.value("--timeout", "DURATION", text, dest="timeout_s", type=seconds)

@@ -143,6 +143,8 @@ class ManagerReport(Struct, frozen=True, kw_only=True):
     netproxies: tuple[NetproxyProgress, ...] = ()
     feature_level: int = 1
     """The highest `Cluster.feature_level` that the manager supports."""
+    release: str = ""
+    """The Skep version that the manager runs."""
 
 
 class ManagerReportResponse(Struct, frozen=True, kw_only=True):

@@ -231,13 +231,6 @@ class NodeReboot(Struct, frozen=True, kw_only=True):
     """The node has reconnected, so the order is withheld until the leader has checked it again."""
 
 
-class NodeUpgrade(Struct, frozen=True, kw_only=True):
-    """A lease that prevents reboots while a node installs a package."""
-
-    release: str
-    expires_at_ns: int
-
-
 PROCESSES_LABEL = "skep.processes"
 """A node label that disables the process engine on the node if it is "off"."""
 
@@ -298,8 +291,6 @@ class Node(Object, frozen=True, kw_only=True):
     reboot: NodeReboot | None = None
     unresponsive_until_ns: int = 0
     """When the node last stopped being unresponsive, by returning or by being marked down."""
-    upgrade: NodeUpgrade | None = None
-    """The lease of the node's latest upgrade, which may have expired."""
 
     @property
     def is_responsive(self) -> bool:

@@ -11,6 +11,7 @@ from skep.domain.rows.objects import Object
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
+from skep.domain.rows.upgrades import Upgrade
 
 
 class OperationKind(enum.Enum):
@@ -182,6 +183,7 @@ class Operation(Object, frozen=True, kw_only=True):
     move: VolumeMove | None = None
     evacuation: Evacuation | None = None
     reboot: Reboot | None = None
+    upgrade: Upgrade | None = None
     backup: BackupRun | None = None
     restore: Restore | None = None
     recovery: Recovery | None = None

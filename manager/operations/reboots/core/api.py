@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.reboots import (
@@ -14,39 +13,31 @@ from skep.domain.rows.reboots import (
     RebootNodesRequest,
     RebootTarget,
 )
-from skep.errors import invalid_field
 from skep.explain.text import join_names, short_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import rolling
 from skep.manager.operations.core.step import NewId, create, list_states
 from skep.manager.operations.reboots.core import checks
-from skep.manager.orchestration.upgrades import require_no_upgrade
-from skep.manager.workloads.resources.core.find import find
 
-MIN_TIMEOUT_NS, MAX_TIMEOUT_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
 # Checking a node reads all tasks. Further nodes are checked only when it is their turn.
 CHECKED_LIMIT = 10
 
 
-def select_nodes(view: View, refs: Sequence[str], now_ns: int, *, is_all: bool) -> list[Node]:
+def select_nodes(view: View, refs: Sequence[str], *, is_all: bool) -> list[Node]:
     """Return the nodes to reboot, in order.
 
     Raises:
-        CallError: A node does not exist or cannot be rebooted, or a reboot or upgrade is running.
+        CallError: A node does not exist or cannot be rebooted, or a reboot is running.
         Rejected: Both or neither of `refs` and `is_all` are set.
     """
-    if is_all == bool(refs):
-        raise invalid_field("nodes", "specify either the nodes to reboot or all nodes")
+    nodes = rolling.select_nodes(view, refs, is_all=is_all)
     for other, _ in list_states(view, Reboot):
         raise failed_precondition(
             f"the {other.title} is already in progress; follow it with 'skep operation wait "
             f"{short_id(other.id)}'"
         )
-    require_no_upgrade(view, now_ns)
-    nodes = sorted(view.all(Node), key=lambda node: (bool(node.control_address), node.name))
-    if refs:
-        nodes = list({node.id: node for node in (find(view, Node, ref) for ref in refs)}.values())
     for node in nodes:
         if not node.is_responsive:
             advice = "start it or remove it" + (", or name the other nodes" if is_all else "")
@@ -64,9 +55,8 @@ def reboot_nodes(tx: Transaction, request: RebootNodesRequest, new_id: NewId) ->
         Rejected: The selection or the timeout is invalid.
     """
     timeout_ns = DEFAULT_TIMEOUT_NS if request.timeout_ns is None else request.timeout_ns
-    if not MIN_TIMEOUT_NS <= timeout_ns <= MAX_TIMEOUT_NS:
-        raise invalid_field("timeout_ns", "must be between 10s and 24h")
-    nodes = select_nodes(tx, request.nodes, tx.now_ns, is_all=request.all)
+    rolling.check_timeout(timeout_ns)
+    nodes = select_nodes(tx, request.nodes, is_all=request.all)
     accepted = {(item.node_id, item.kind) for item in request.accepted}
     for node in nodes[:CHECKED_LIMIT]:
         for item in checks.list_interruptions(tx, node, unreachable=()):

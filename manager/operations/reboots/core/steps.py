@@ -194,7 +194,7 @@ def _find_blocker(step: Step[Reboot], node: Node) -> OperationWait | None:
 def _find_objection(step: Step[Reboot], node: Node) -> OperationWait | None:
     """Return a problem with the node, or an interruption that has not been accepted."""
     if not node.is_responsive:
-        return _wait_for_connection(node)
+        return rolling.wait_for_connection(node)
     if reason := checks.why_unsupported(node):
         detail = f"{node.name} cannot be rebooted: {reason}"
         return OperationWait(reason=WaitReason.RETRY, subject=node.name, detail=detail)
@@ -203,11 +203,6 @@ def _find_objection(step: Step[Reboot], node: Node) -> OperationWait | None:
             detail = f"this interruption was not confirmed: {interruption.message}"
             return OperationWait(reason=WaitReason.RETRY, subject=node.name, detail=detail)
     return None
-
-
-def _wait_for_connection(node: Node) -> OperationWait:
-    detail = f"{node.name} is not connected"
-    return OperationWait(reason=WaitReason.NODE, subject=node.name, detail=detail)
 
 
 def _find_unschedulable(tx: Transaction, remaining: list[Task]) -> Task | None:
@@ -235,7 +230,7 @@ def _find_drain_wait(tx: Transaction, node: Node, remaining: list[Task]) -> Oper
 def _find_recovery_wait(step: Step[Reboot], node: Node) -> OperationWait | None:
     """Return what has not recovered from a node's reboot yet, if anything."""
     if not node.is_responsive:
-        return _wait_for_connection(node)
+        return rolling.wait_for_connection(node)
     if node.id in step.leader.unreachable:
         return rolling.wait_for_manager(step, node)
 

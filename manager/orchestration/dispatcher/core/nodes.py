@@ -44,7 +44,6 @@ from skep.manager.orchestration.identity.core.joining import (
 )
 from skep.manager.orchestration.mesh import without_foreign_key
 from skep.manager.orchestration.pause import inherit_labels
-from skep.manager.orchestration.upgrades import shorten_lease
 
 _NETPROXY_ATTRIBUTES = (
     EGRESS_ATTRIBUTE,
@@ -259,7 +258,6 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         state=NodeState.READY,
         message="",
         runs_tasks=True,
-        upgrade=shorten_lease(node.upgrade, description, tx.now_ns),
     )
     changed = inherit_labels(tx, changed)
     if node.reboot is not None and node.is_rebooting:

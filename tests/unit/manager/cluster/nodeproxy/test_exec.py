@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, cast
 
@@ -37,10 +36,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
-from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
-from skep.domain.rows.operations import Operation, OperationKind
-from skep.domain.rows.reboots import Reboot, RebootNodesRequest
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.leader.client import LeaderClient
@@ -48,11 +44,10 @@ from skep.manager.cluster.nodeproxy import exec as programs
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.forward import ForwardProxy
 from skep.manager.cluster.nodeproxy.task_ops import TaskOperations
-from skep.manager.cluster.nodeproxy.upgrades import UpgradeProxy
 from skep.manager.cluster.nodeproxy.volumes import VolumeOperations
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
-from skep.manager.operations.reboots.core.api import reboot_nodes
+from skep.manager.operations.upgrades.uploads import UpgradeProxy
 from skep.manager.workloads.authorization.core.audit import discard
 from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
@@ -161,7 +156,7 @@ class Harness:
         return self.engine.echoes[-1]
 
     async def install(self, package: ReleasePackage) -> Installation:
-        if package.release == "0":
+        if package.release == "9.0":
             raise Rejected("there is no dpkg")
         self.installations.append(Installation(package))
         return self.installations[-1]
@@ -186,11 +181,10 @@ class Harness:
             if address == M1:
                 leader.is_leader, leader.dispatcher = True, cast(Any, self)
             execs = ExecProxy(env, store, leader, CLUSTER)
-            upgrades = UpgradeProxy(env, store, execs, discard)
             volumes = VolumeOperations(env, store, execs, discard)
             streams = {
                 **execs.streams(),
-                **upgrades.streams(leader),
+                **UpgradeProxy(execs).streams(),
                 **volumes.streams(leader),
                 **TaskOperations(execs).streams(leader),
                 **ForwardProxy(execs).streams(leader),
@@ -352,72 +346,6 @@ def test_outcome_is_unknown_when_node_dies_during_exec() -> None:
             with pytest.raises(OutcomeUnknown):
                 await running.receive()
             await running.close()
-
-    run_scenario(body)
-
-
-@pytest.mark.parametrize("address", [M1, M2])
-def test_upgrade_package_arrives_intact(address: str) -> None:
-    data = bytes(range(256)) * 4096
-
-    async def body(harness: Harness) -> None:
-        async with connect([address], env=harness.env) as cluster:
-            await cluster.nodes.upgrade("w1", "2", data)
-        (installation,) = harness.installations
-        assert installation.data == data
-        assert installation.package == ReleasePackage(
-            release="2", size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
-        )
-
-    run_scenario(body)
-
-
-@pytest.mark.parametrize(
-    ("node_name", "release", "kind", "expected"),
-    [
-        ("w9", "2", NotFound, "node 'w9' not found"),
-        ("w2", "2", FailedPrecondition, "node w2 is not connected"),
-        ("w1", "0", FailedPrecondition, "there is no dpkg"),
-    ],
-)
-def test_failed_upgrade_reports_reason(
-    node_name: str, release: str, kind: type[ClientError], expected: str
-) -> None:
-    async def body(harness: Harness) -> None:
-        async with connect([M2], env=harness.env) as cluster:
-            with pytest.raises(kind, match=expected):
-                await cluster.nodes.upgrade(node_name, release, bytes(1 << 20))
-        assert not any(row.upgrade for row in harness.execs[0].store.tables.all(Node))
-
-    run_scenario(body)
-
-
-@pytest.mark.parametrize("address", [M1, M2])
-def test_upgrade_is_rejected_during_a_reboot(address: str) -> None:
-    async def body(harness: Harness) -> None:
-        reboot = Operation(
-            id="r", kind=OperationKind.REBOOT, subject="w2", reboot=Reboot(pending=())
-        )
-        await harness.execs[0].store.update(lambda tx: tx.create(reboot))
-        async with connect([address], env=harness.env) as cluster:
-            with pytest.raises(FailedPrecondition, match="a reboot of w2 is in progress"):
-                await cluster.nodes.upgrade("w1", "2", b"package")
-        assert not harness.requests
-
-    run_scenario(body)
-
-
-@pytest.mark.parametrize("address", [M1, M2])
-def test_reboot_is_rejected_during_an_upgrade(address: str) -> None:
-    async def body(harness: Harness) -> None:
-        async with connect([address], env=harness.env) as cluster:
-            await cluster.nodes.upgrade("w1", "2", b"package")
-            # A rejected attempt does not end the earlier installation.
-            with pytest.raises(FailedPrecondition):
-                await cluster.nodes.upgrade("w1", "0", b"package")
-        request = RebootNodesRequest(request_id="r", nodes=("w2",))
-        with pytest.raises(CallError, match="an upgrade of w1 is in progress"):
-            await harness.execs[0].store.update(lambda tx: reboot_nodes(tx, request, lambda: "r"))
 
     run_scenario(body)
 

@@ -1,0 +1,1 @@
+"""Rolling upgrades of Skep."""

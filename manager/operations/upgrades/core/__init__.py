@@ -1,0 +1,1 @@
+"""The rules of a rolling upgrade, without I/O."""
