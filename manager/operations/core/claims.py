@@ -6,7 +6,8 @@
    therefore never waits while it holds what its blocker needs.
 3. Claims are granted by age, so a stream of short operations cannot starve a waiting one.
 4. A protective operation does not queue behind an operation that cannot start soon, and takes the
-   claims that it needs from one that is preemptible. That one is first in line to get them back.
+   claims that it needs from one that is preemptible. That one is first in line to get them back,
+   but does not preempt its equals, or two stalled operations would trade their claims forever.
 
 A granted claim on a volume is mirrored in `Volume.lock`, for the components that do not read
 operations.
@@ -84,7 +85,15 @@ def is_stalled(operation: Operation) -> bool:
 def is_preemptible(holder: Operation, by: Operation) -> bool:
     """Return whether one operation must lend its claims to another."""
     wait = holder.waiting_for
-    return wait is not None and wait.is_preemptible and _is_protective(by)
+    is_lendable = wait is not None and wait.is_preemptible
+    return is_lendable and _is_protective(by) and not _must_await_return(by, holder)
+
+
+def _must_await_return(operation: Operation, holder: Operation) -> bool:
+    """Return whether an operation has lent its claims, and does not outrank their holder."""
+    wait, ranks = operation.waiting_for, list(OperationPriority)
+    has_lent = not operation.is_admitted and wait is not None and wait.is_preemptible
+    return has_lent and ranks.index(operation.priority) <= ranks.index(holder.priority)
 
 
 class ClaimQueue:
