@@ -83,6 +83,7 @@ SCENARIOS = {
     "recovery": "tests.sim.scenarios.recovery:recovery",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "budgets": "tests.sim.scenarios.budgets:budgets",
+    "claims": "tests.sim.scenarios.claims:claims",
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",

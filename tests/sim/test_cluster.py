@@ -225,6 +225,13 @@ def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("claims", 0, 1, 8), ids=_name)
+def test_random_claims_neither_conflict_nor_deadlock(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("moves", 0), ids=_name)
 def test_a_move_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

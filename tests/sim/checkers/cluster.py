@@ -18,6 +18,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
 from tests.sim.checkers.data import DataChecker
+from tests.sim.checkers.operations import OperationChecker
 from tests.sim.checkers.permissions import PermissionChecker
 from tests.sim.checkers.reports import ReportChecker
 from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
@@ -63,6 +64,7 @@ class ClusterChecker:
         self.data = DataChecker(lambda _, text: self._fail(text))
         self.permissions = PermissionChecker(self._fail)
         self.reports = ReportChecker(self._fail)
+        self.operations = OperationChecker(self._fail)
         self.expects_honesty = True
         """If false, workers may lie about their own tasks, and releases are not checked, because
         users may override their order and policies and move ports within a stack.
@@ -136,6 +138,7 @@ class ClusterChecker:
         self.traffic.applied(changes, tables, self._world.now(), index)
         self.storage.applied(changes, tables)
         self.data.applied(changes, tables)
+        self.operations.applied(changes, tables)
 
     def started(self, node_id: NodeId, task: Task, files: Mapping[str, bytes]) -> None:
         """Check that a starting process is assigned to this node and has the right files.

@@ -78,6 +78,8 @@ class SimCluster:
         is_calm: bool = False,
         has_storage: bool = False,
         authority: Authority | None = None,
+        managers: int = MANAGERS,
+        workers: int = WORKERS,
     ) -> None:
         self.world = world
         self.checker = ClusterChecker(world, is_calm=is_calm)
@@ -96,10 +98,10 @@ class SimCluster:
         self._is_calm = is_calm
         self._settings = settings
         self._authority = authority
-        self._names = [f"m{number}" for number in range(1, MANAGERS + 1)]
+        self._names = [f"m{number}" for number in range(1, managers + 1)]
         self.processes = [world.node(name, self._manager) for name in self._names]
         shared: dict[str, Directory] = {}
-        for number in range(1, WORKERS + 1):
+        for number in range(1, workers + 1):
             volumes = MachineVolumes(f"w{number}", shared)
             worker = Worker(world, volumes, self.control_addresses, self._started, self._signaled)
             self.workers.append(worker)
@@ -119,6 +121,8 @@ class SimCluster:
         self._checked_at = 0.0
         self._acknowledged: list[int] = []
         world.always(self._check)
+        # A restored cluster gets a new checker.
+        world.final_checks.append(lambda: self.checker.operations.check_ended())
 
     @property
     def control_addresses(self) -> list[str]:
@@ -247,7 +251,7 @@ class SimCluster:
 
     def _check_machines(self, now: float, acknowledged: list[int]) -> None:
         self._checked_at, self._acknowledged = now, acknowledged
-        managers = self.processes[:MANAGERS]
+        managers = self.processes[: len(self._names)]
         for worker in self.workers:
             is_calm = worker.plane_behavior.is_calm()
             if not is_calm or is_troubled(self.world, [*managers, worker.proxy]):
@@ -405,7 +409,7 @@ def make_nemesis(cluster: SimCluster) -> Nemesis:
             nemesis.disrupt_leader(world.nodes[leader.config.node_id], rng)
 
     # Managers are few and their faults matter most, so weight them higher.
-    victims = cluster.processes + cluster.processes[:MANAGERS] * 3
+    victims = cluster.processes + cluster.processes[: len(cluster.control_addresses)] * 3
     extra = {"tasks": tasks, "planes": planes, "leaders": leaders}
     nemesis = Nemesis(world, victims, extra=extra)
     return nemesis

@@ -8,7 +8,7 @@ from skep.manager.database.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
 from tests.sim.checkers.cluster import ClusterChecker
-from tests.sim.cluster.cluster import MANAGERS, SimCluster
+from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.machine import BLOCK, CLUSTER, Worker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.world import SimNode
@@ -39,7 +39,7 @@ async def restore(cluster: SimCluster, backup: ClusterBackup, survivor: Worker) 
             cut_power(worker)
             _replace_disk(worker.agent)
             _replace_disk(worker.proxy)
-    managers = cluster.processes[:MANAGERS]
+    managers = cluster.processes[: len(cluster.control_addresses)]
     for process in managers:
         process.crash(is_power_lost=True)
         _replace_disk(process)

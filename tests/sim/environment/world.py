@@ -240,6 +240,8 @@ class World:
         self.datagrams: DatagramNetwork | None = None
         self.nodes: dict[str, SimNode] = {}
         self.hesitation = 0.0
+        self.final_checks: list[Callable[[], None]] = []
+        """Called once the scenario has returned."""
         self._problems: list[str] = []
 
     def rng(self, name: str) -> Random:
@@ -338,6 +340,8 @@ def simulate(name: str, scenario: Scenario, seed: int, *, is_full_trace: bool = 
             world.loop.step_trace = world.trace
         started_at = world.now()
         await scenario(world)
+        for check in world.final_checks:
+            check()
         world.check()
         world.trace.note("end", f"order={world.loop.order_digest}")
         digest, virtual_s = world.trace.digest, world.now() - started_at
