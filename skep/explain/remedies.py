@@ -32,17 +32,17 @@ class Remedy(NamedTuple):
 
 
 _REMEDIES = {
-    ProblemCode.NO_HEALTH_PROGRAM: Remedy(
+    ProblemCode.NO_HEALTH_EXECUTABLE: Remedy(
         "--health-cmd LINE",
         "use a health check command that exists in the image",
         "sets a health check command that exists in the image",
     ),
-    ProblemCode.NO_PROGRAM: Remedy(
+    ProblemCode.NO_EXECUTABLE: Remedy(
         "-- COMMAND",
         "specify an executable that exists on the nodes",
         "sets an executable that exists on the nodes",
     ),
-    ProblemCode.NO_IMAGE_PROGRAM: Remedy(
+    ProblemCode.NO_IMAGE_EXECUTABLE: Remedy(
         "-- COMMAND",
         "specify an executable that exists in the image",
         "sets an executable that exists in the image",
@@ -69,7 +69,7 @@ _STARTED_CODES = (
     ProblemCode.OTHER,
     ProblemCode.INTERRUPTED,
     ProblemCode.HELD,
-    ProblemCode.NO_HEALTH_PROGRAM,
+    ProblemCode.NO_HEALTH_EXECUTABLE,
     ProblemCode.OUT_OF_MEMORY,
     ProblemCode.OUT_OF_PROCESSES,
 )
@@ -183,7 +183,7 @@ def image_as_command_hint(view: ServiceView) -> list[str]:
     """Return a hint if the process engine cannot find a command that looks like an image name."""
     service, run = view.service, view.service.spec.task.run
     words = (*run.command, *run.args)
-    is_missing = any(cause.code is ProblemCode.NO_PROGRAM for cause in causes(view))
+    is_missing = any(cause.code is ProblemCode.NO_EXECUTABLE for cause in causes(view))
     if not is_missing or len(words) != 1 or not _IMAGE.fullmatch(words[0]):
         return []
     return [

@@ -16,9 +16,9 @@ _SLOT = re.compile(r"[\w-]+\.\w+")
 _HELD_PORT = re.compile(rf"port (\d+): (?:{PORT_IN_USE}|{PORT_KEPT})")
 # The errors that tests use, and the causes that engines attach to them.
 _ERRORS = {
-    r'executable "(?P<program>[^"]*)" not found on this node': ProblemCode.NO_PROGRAM,
-    r'"(?P<program>[^"]*)" (?:not found )?in the image': ProblemCode.NO_IMAGE_PROGRAM,
-    r"has no default command": ProblemCode.NO_IMAGE_PROGRAM,
+    r'executable "(?P<program>[^"]*)" not found on this node': ProblemCode.NO_EXECUTABLE,
+    r'"(?P<program>[^"]*)" (?:not found )?in the image': ProblemCode.NO_IMAGE_EXECUTABLE,
+    r"has no default command": ProblemCode.NO_IMAGE_EXECUTABLE,
     r'image "(?P<image>[^"]*)": registry \S+ has no such image': ProblemCode.NO_IMAGE,
     r'image "(?P<image>[^"]*)" is (?:not )?built for': ProblemCode.WRONG_PLATFORM,
     r"another architecture": ProblemCode.WRONG_PLATFORM,

@@ -35,9 +35,9 @@ TASK_PROBLEMS = {
     ProblemCode.NOT_STARTED: "bind source /srv does not exist on this node",
     ProblemCode.NO_IMAGE: 'image "lostpixel": registry docker.io has no such image',
     ProblemCode.WRONG_PLATFORM: 'image "web" is built for arm64; this node is amd64',
-    ProblemCode.NO_PROGRAM: 'executable "nope" not found on this node',
-    ProblemCode.NO_IMAGE_PROGRAM: 'executable "nope" not found in the image (exit code 127)',
-    ProblemCode.NO_HEALTH_PROGRAM: "unhealthy: sh: curl: not found",
+    ProblemCode.NO_EXECUTABLE: 'executable "nope" not found on this node',
+    ProblemCode.NO_IMAGE_EXECUTABLE: 'executable "nope" not found in the image (exit code 127)',
+    ProblemCode.NO_HEALTH_EXECUTABLE: "unhealthy: sh: curl: not found",
     ProblemCode.OUT_OF_MEMORY: "out of memory: its limit is 9 bytes (OOM)",
     ProblemCode.OUT_OF_PROCESSES: "can't fork (its limit is 20 processes)",
 }

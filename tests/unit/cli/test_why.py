@@ -735,18 +735,18 @@ def test_job_retry_advice_uses_detach() -> None:
     )
 
 
-NO_PROGRAM = 'executable "nope" not found on this node in PATH (/bin)'
+NO_EXECUTABLE = 'executable "nope" not found on this node in PATH (/bin)'
 
 
 def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:
     fix = "specify an executable that exists on the nodes: skep service update web -- COMMAND"
-    status = {"state": TaskState.REJECTED, "error": NO_PROGRAM}
+    status = {"state": TaskState.REJECTED, "error": NO_EXECUTABLE}
     retrying = task(status=status, desired_state=DesiredState.RUNNING)
     assert diagnose([retrying])[1].endswith(f"-> {fix}")
     stopped = replace(retrying, desired_state=DesiredState.SHUTDOWN)
     assert diagnose([stopped])[1].endswith(f"-> {fix}")
     rolled_back = replace(
-        UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_PROGRAM)
+        UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_EXECUTABLE)
     )
     (_, finding) = diagnose([task()], replace(WEB, revision=5, update=rolled_back))
     assert finding.endswith(f"-> {fix}; list the revisions: skep service history web")

@@ -10,7 +10,7 @@ from skep.domain.rows.problems import Cause, ProblemCode
 from skep.errors import Rejected, Retryable
 
 # Matches the wording of both runtimes and shells. Small images often do not include curl.
-_NO_HEALTH_PROGRAM = re.compile(r"executable file not found|\w: (?:command )?not found")
+_NO_HEALTH_EXECUTABLE = re.compile(r"executable file not found|\w: (?:command )?not found")
 
 
 class TaskRejected(Rejected):
@@ -49,8 +49,8 @@ def cause_of(error: BaseException) -> Cause | None:
 
 def classify_health_failure(output: str) -> Cause | None:
     """Return the cause of a failed health check, or None if its output is not recognized."""
-    is_missing = _NO_HEALTH_PROGRAM.search(output) is not None
-    return Cause(code=ProblemCode.NO_HEALTH_PROGRAM) if is_missing else None
+    is_missing = _NO_HEALTH_EXECUTABLE.search(output) is not None
+    return Cause(code=ProblemCode.NO_HEALTH_EXECUTABLE) if is_missing else None
 
 
 def last_line(output: str) -> str:

@@ -28,9 +28,9 @@ _CAUSES = {
     ProblemCode.NOT_STARTED: "the task could not be started",
     ProblemCode.NO_IMAGE: "image not found",
     ProblemCode.WRONG_PLATFORM: "the image does not support the node's platform",
-    ProblemCode.NO_PROGRAM: "executable not found on the node",
-    ProblemCode.NO_IMAGE_PROGRAM: "executable not found in the image",
-    ProblemCode.NO_HEALTH_PROGRAM: "health check executable not found",
+    ProblemCode.NO_EXECUTABLE: "executable not found on the node",
+    ProblemCode.NO_IMAGE_EXECUTABLE: "executable not found in the image",
+    ProblemCode.NO_HEALTH_EXECUTABLE: "health check executable not found",
     ProblemCode.OUT_OF_MEMORY: "out of memory",
     ProblemCode.OUT_OF_PROCESSES: "process limit reached",
 }

@@ -119,7 +119,7 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
     if not (run.command or run.args or inputs.image.entrypoint or inputs.image.command):
         raise TaskRejected(
             f"image {run.image} has no default command, and the service does not specify one",
-            build_cause(ProblemCode.NO_IMAGE_PROGRAM),
+            build_cause(ProblemCode.NO_IMAGE_EXECUTABLE),
             field="spec.task.run.command",
         )
     body: dict[str, Any] = {

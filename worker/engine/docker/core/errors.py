@@ -71,7 +71,7 @@ _PERMANENT: dict[str, str | tuple[str, ProblemCode]] = {
     r"No such image: (\S+)": r"No such image: \1",
     "No command specified": (
         "the image has no default command, and the service does not specify one: set `command`",
-        ProblemCode.NO_IMAGE_PROGRAM,
+        ProblemCode.NO_IMAGE_EXECUTABLE,
     ),
     # Must come first: runc reports a missing executable in the image with a similar message.
     'exec: "docker-init": executable file not found|to rootfs at "/sbin/docker-init"': (
@@ -80,15 +80,15 @@ _PERMANENT: dict[str, str | tuple[str, ProblemCode]] = {
     ),
     r'exec: "([^"]*)": (?:stat \S+: no such file|executable file not found)': (
         r'executable "\1" not found in the image (exit code 127)',
-        ProblemCode.NO_IMAGE_PROGRAM,
+        ProblemCode.NO_IMAGE_EXECUTABLE,
     ),
     'exec: "([^"]*)": permission denied': (
         r'"\1" in the image is not executable (exit code 126)',
-        ProblemCode.NO_IMAGE_PROGRAM,
+        ProblemCode.NO_IMAGE_EXECUTABLE,
     ),
     'exec: "([^"]*)": is a directory': (
         r'"\1" in the image is a directory (exit code 126)',
-        ProblemCode.NO_IMAGE_PROGRAM,
+        ProblemCode.NO_IMAGE_EXECUTABLE,
     ),
     "exec format error": (
         "the image is built for another architecture: exec format error",

@@ -208,7 +208,7 @@ def explain_exit(
         return replace(record, reason=reason, problem=ProblemCode.OUT_OF_MEMORY)
     not_started = (EXIT_NOT_SET_UP, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND)
     if record.exit_code in not_started and last_error:
-        problem = ProblemCode.NO_PROGRAM if _SETPRIV_EXEC_FAILED in last_error else None
+        problem = ProblemCode.NO_EXECUTABLE if _SETPRIV_EXEC_FAILED in last_error else None
         return replace(record, reason=last_error, problem=problem)
     return record
 
