@@ -88,7 +88,7 @@ def test_documented_session_runs(capsys: pytest.CaptureFixture[str]) -> None:
     assert "has been modified" in output
     assert re.search("^guide: .*; rolled back from revision 3 to revision 2", output, re.MULTILINE)
     assert "2 two" in output
-    assert re.search(r"^\d+ guide\.4 is running$", output, re.MULTILINE)
+    assert re.search(r"^\d+ guide\.5 is running$", output, re.MULTILINE)
     assert "this is one" in output
     assert "spec.task.run" in output
     assert outputs[-2].endswith("guide 3\n")
