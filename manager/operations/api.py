@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import GetRequest
+from skep.domain.rows.objects import Cluster, OperationSchedule
 from skep.domain.rows.operations import (
     CancelOperationRequest,
     ListOperationsRequest,
     ListOperationsResponse,
     Operation,
+    OperationPlan,
+    PlanOperationRequest,
+    ScheduleOperationRequest,
+    StartOperationRequest,
 )
 from skep.domain.rows.users import User
+from skep.errors import invalid_field
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
@@ -18,10 +25,12 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations import transitions
 from skep.manager.operations.core import derived
 from skep.manager.operations.core.step import NewId, Step
-from skep.manager.operations.registry import load_driver
+from skep.manager.operations.registry import get_routine, load_driver
 from skep.manager.workloads.authorization.core.ownership import denied, describe_user
 from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
 from skep.manager.workloads.resources.core.find import find
+
+MIN_INTERVAL_NS, MAX_INTERVAL_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
 
 
 def list_operations(context: ApiContext, request: ListOperationsRequest) -> ListOperationsResponse:
@@ -63,6 +72,37 @@ def cancel_operation(tx: Transaction, request: CancelOperationRequest, new_id: N
     step: Step[Operation] = Step(tx, operation.id, new_id)
     transitions.cancel(step, author_of(tx), force=request.force)
     return step.operation
+
+
+async def plan_operation(context: ApiContext, request: PlanOperationRequest) -> OperationPlan:
+    """Return what `start_operation` would do. Raises Rejected if the kind takes arguments."""
+    store = context.store
+    return await get_routine(request.kind).plan(store.tables, store.wall_ns, context.env.clock)
+
+
+def start_operation(tx: Transaction, request: StartOperationRequest, new_id: NewId) -> Operation:
+    """Start or join an operation. Raises Rejected if its kind takes arguments."""
+    return get_routine(request.kind).start(tx, new_id, False)
+
+
+def schedule_operation(tx: Transaction, request: ScheduleOperationRequest) -> Cluster:
+    """Set or remove the schedule of a kind, and return the cluster's settings.
+
+    Raises:
+        Rejected: The kind takes arguments, or the interval is out of range.
+    """
+    get_routine(request.kind)
+    if request.interval_ns and not MIN_INTERVAL_NS <= request.interval_ns <= MAX_INTERVAL_NS:
+        raise invalid_field("interval", "must be between 10s and 24h")
+    [cluster] = tx.all(Cluster)
+    schedules = [row for row in cluster.schedules if row.kind != request.kind.value]
+    if request.interval_ns:
+        schedules.append(
+            OperationSchedule(kind=request.kind.value, interval_ns=request.interval_ns)
+        )
+    tx.update(replace(cluster, schedules=tuple(schedules)))
+    [changed] = tx.all(Cluster)
+    return changed
 
 
 def _find_visible(view: View, ref: str, user: User | None) -> Operation:

@@ -7,12 +7,14 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from skep.domain.base import Struct
-from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.operations import Operation, OperationPhase, OperationPlan
 from skep.errors import Retryable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown
-from skep.manager.operations.core.step import Step
+from skep.manager.operations.core.step import NewId, Step
+from skep.runtime.env import Clock
 
 S = TypeVar("S", bound=Struct)
 T = TypeVar("T")
@@ -56,6 +58,21 @@ class Job(Generic[S]):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Routine:
+    """How to plan, start and schedule a kind that takes no arguments, and needs no API methods.
+
+    The coroutine functions are given the database, the current time and a clock. They perform no
+    I/O, and use the clock only to keep the leader responsive.
+    """
+
+    start: Callable[[Transaction, NewId, bool], Operation]
+    """Creates an operation or joins the unfinished one, given whether a schedule starts it."""
+    plan: Callable[[View, int, Clock], Awaitable[OperationPlan]]
+    has_work: Callable[[View, int, Clock], Awaitable[bool]]
+    """Returns whether a scheduled operation would have anything to do."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Driver(Generic[S]):
     """The steps of one kind of operation. All but `run_job` are pure.
 
@@ -80,6 +97,7 @@ class Driver(Generic[S]):
     """Runs the job, and commits its result. If it returns while `find_job` is unchanged, it is
     started again after a pause.
     """
+    routine: Routine | None = None
     is_admin_only: bool = True
     """Whether deployers may not cancel it, even in their own stacks."""
     recheck_s: float = 1.0

@@ -8,7 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 from skep.domain.rows.operations import OperationKind
-from skep.manager.operations.driver import Driver
+from skep.errors import invalid_field
+from skep.manager.operations.driver import Driver, Routine
 
 
 def load_driver(kind: OperationKind) -> Driver[Any] | None:
@@ -26,6 +27,10 @@ def load_driver(kind: OperationKind) -> Driver[Any] | None:
             from skep.manager.operations.upgrades.driver import UPGRADE
 
             return UPGRADE
+        case OperationKind.REBALANCE:
+            from skep.manager.operations.rebalance.driver import REBALANCE
+
+            return REBALANCE
         case OperationKind.BACKUP:
             from skep.manager.operations.backups.driver import BACKUP
 
@@ -46,3 +51,11 @@ def get_driver(kind: OperationKind) -> Driver[Any]:
     driver = load_driver(kind)
     assert driver is not None, kind
     return driver
+
+
+def get_routine(kind: OperationKind) -> Routine:
+    """Return the routine of a kind. Raises Rejected if the kind takes arguments."""
+    driver = load_driver(kind)
+    if driver is None or driver.routine is None:
+        raise invalid_field("kind", f"{kind.value!r} takes arguments, and has a separate method")
+    return driver.routine

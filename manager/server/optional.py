@@ -8,9 +8,8 @@ from typing import Any
 
 from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.notifications import NotificationChannel
-from skep.domain.rows.objects import Cluster, Service, Task
+from skep.domain.rows.objects import Cluster, Service
 from skep.domain.rows.operations import Operation
-from skep.domain.rows.rebalance import Rebalance
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.reconciler.on_demand import RowFilters, when_row_exists
@@ -43,7 +42,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
         defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
-        defer("rebalance", _create_rebalancer, {Rebalance: bool}),
+        defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
     ]
 
@@ -89,14 +88,10 @@ def _create_operations(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     return OperationController(execs, keys, term)
 
 
-def _create_rebalancer(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
-    from skep.manager.operations.rebalance.actor import Rebalancer
+def _create_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.operations.schedules import OperationScheduler
 
-    def silent_ns(task: Task) -> int | None:
-        dispatcher = execs.leader.dispatcher
-        return None if dispatcher is None else dispatcher.silent_ns(task)
-
-    return Rebalancer(execs.env, keys, execs.store, term, silent_ns)
+    return OperationScheduler(execs.env, keys, execs.store, term)
 
 
 def _create_backup_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

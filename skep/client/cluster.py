@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from skep.client.backup_policy import ClusterBackupPolicy
     from skep.client.backups import Backups
     from skep.client.destinations import BackupDestinations
-    from skep.client.rebalance import Rebalancing
     from skep.client.reboots import Reboots
     from skep.client.recovery import Recovery
     from skep.client.restores import Restores
@@ -156,13 +155,6 @@ class Cluster:
         from skep.client.reboots import Reboots
 
         return Reboots(self._caller)
-
-    @cached_property
-    def rebalancing(self) -> Rebalancing:
-        """Operations that move running tasks to less crowded nodes."""
-        from skep.client.rebalance import Rebalancing
-
-        return Rebalancing(self._caller)
 
     @cached_property
     def restores(self) -> Restores:

@@ -815,8 +815,8 @@ class Tasks(ResourceClient):
             node: If set, list only the tasks on this node.
             stack: If set, list only the tasks of this stack.
             all: Include tasks that have terminated.
-            include_extra: Include the trial tasks of volume moves and the provisional tasks of
-                rebalancing, which do not count as tasks of their slots.
+            include_extra: Include the trial and provisional tasks of operations, which do not
+                count as tasks of their slots.
             allow_stale: Read from the connected manager's local state, which may be out of date.
                 This works without a leader.
 

@@ -7,16 +7,24 @@ from collections.abc import Callable
 
 from skep.client.calls import ResourceClient
 from skep.client.errors import NotConverged, OperationFailed, OutcomeUnknown, Unavailable
+from skep.domain.base import SECOND_NS
+from skep.domain.rows.objects import Cluster
 from skep.domain.rows.operations import (
     CancelOperationRequest,
     ListOperationsRequest,
     ListOperationsResponse,
     Operation,
+    OperationKind,
     OperationPhase,
+    OperationPlan,
+    PlanOperationRequest,
+    ScheduleOperationRequest,
+    StartOperationRequest,
 )
 from skep.explain.operations import describe_failure, describe_progress
 
 POLL_INTERVAL_S = 0.25
+DEFAULT_INTERVAL_S = 60.0
 
 
 class Operations(ResourceClient):
@@ -123,3 +131,61 @@ class Operations(ResourceClient):
         """
         request = CancelOperationRequest(request_id=self._caller.ids.new_id(), ref=ref, force=force)
         return await self._caller.call("CancelOperation", request, Operation)
+
+    async def plan(self, kind: OperationKind) -> OperationPlan:
+        """Report what `start` would do, without changing anything.
+
+        Args:
+            kind: A kind that takes no arguments.
+
+        Returns:
+            The plan, in the field of that kind.
+
+        Raises:
+            InvalidArgument: The kind takes arguments.
+            PermissionDenied: The caller is not an admin.
+        """
+        request = PlanOperationRequest(kind=kind)
+        return await self._caller.call("PlanOperation", request, OperationPlan)
+
+    async def start(self, kind: OperationKind) -> Operation:
+        """Start an operation, or join the one of that kind that is in progress.
+
+        Args:
+            kind: A kind that takes no arguments. The other kinds have separate methods.
+
+        Returns:
+            The operation. See `wait`.
+
+        Raises:
+            InvalidArgument: The kind takes arguments.
+            PermissionDenied: The caller is not an admin.
+        """
+        request = StartOperationRequest(request_id=self._caller.ids.new_id(), kind=kind)
+        return await self._caller.call("StartOperation", request, Operation)
+
+    async def schedule(
+        self, kind: OperationKind, *, enabled: bool = True, interval_s: float = DEFAULT_INTERVAL_S
+    ) -> Cluster:
+        """Make the leader start operations of a kind whenever they have something to do.
+
+        Args:
+            kind: A kind that takes no arguments.
+            enabled: If false, remove the schedule instead.
+            interval_s: The minimum time between two operations.
+
+        Returns:
+            The cluster's settings, including its schedules.
+
+        Raises:
+            InvalidArgument: The kind takes arguments, or `interval_s` is not between 10 seconds
+                and 24 hours.
+            PermissionDenied: The caller is not an admin.
+        """
+        # On the wire, 0 removes the schedule. The manager must reject it as an interval instead.
+        interval_ns = max(int(interval_s * SECOND_NS), 1) if enabled else 0
+        request_id = self._caller.ids.new_id()
+        request = ScheduleOperationRequest(
+            request_id=request_id, kind=kind, interval_ns=interval_ns
+        )
+        return await self._caller.call("ScheduleOperation", request, Cluster)

@@ -43,7 +43,6 @@ from skep.client import (
     notifications,
     objects,
     operations,
-    rebalance,
     reboots,
     recovery,
     restores,
@@ -390,6 +389,9 @@ class Operations(Blocking[operations.Operations]):
     get = blocking(operations.Operations.get)
     wait = blocking(operations.Operations.wait, callback="progress")
     cancel = blocking(operations.Operations.cancel)
+    plan = blocking(operations.Operations.plan)
+    start = blocking(operations.Operations.start)
+    schedule = blocking(operations.Operations.schedule)
 
 
 class Moves(Blocking[moves.Moves]):
@@ -406,17 +408,6 @@ class Reboots(Blocking[reboots.Reboots]):
 
     plan = blocking(reboots.Reboots.plan)
     start = blocking(reboots.Reboots.start)
-
-
-class Rebalancing(Blocking[rebalance.Rebalancing]):
-    """Operations that move running tasks to less crowded nodes."""
-
-    plan = blocking(rebalance.Rebalancing.plan)
-    start = blocking(rebalance.Rebalancing.start)
-    status = blocking(rebalance.Rebalancing.status)
-    wait = blocking(rebalance.Rebalancing.wait, callback="progress")
-    cancel = blocking(rebalance.Rebalancing.cancel)
-    set_automatic = blocking(rebalance.Rebalancing.set_automatic)
 
 
 class Volumes(Blocking[files.Volumes]):
@@ -569,7 +560,6 @@ class Cluster(Blocking[cluster.Cluster]):
         self.moves = Moves(inner.moves, loop)
         self.operations = Operations(inner.operations, loop)
         self.reboots = Reboots(inner.reboots, loop)
-        self.rebalancing = Rebalancing(inner.rebalancing, loop)
         self.volumes = Volumes(inner.volumes, loop)
         self.backups = Backups(inner.backups, loop)
         self.images = Images(inner.images, loop)

@@ -31,7 +31,7 @@ _UPDATE_MESSAGES = {
 
 _EXTRA_TASK_MESSAGES = {
     TaskRole.TRIAL: "created to test the target of a volume move",
-    TaskRole.PROVISIONAL: "created by rebalancing",
+    TaskRole.PROVISIONAL: "created to move its slot to another node",
 }
 _DESIRED_STATE_MESSAGES = {
     DesiredState.READY: "waiting to start",

@@ -65,8 +65,8 @@ ACTIONS: Mapping[str, Action] = {
         ("do/remove-file", "Control/RemoveSecret", _FORM),
         ("do/availability", "Control/UpdateNode", _FORM),
         ("do/label", "Control/UpdateNode", _FORM),
-        ("do/rebalance", "Control/StartRebalance", _FORM),
-        ("do/auto-rebalance", "Control/SetAutoRebalance", _FORM),
+        ("do/start-operation", "Control/StartOperation", _FORM),
+        ("do/schedule-operation", "Control/ScheduleOperation", _FORM),
         ("do/cancel-operation", "Control/CancelOperation", _FORM),
         ("do/role", "Identity/SetNodeRole", _FORM),
     )

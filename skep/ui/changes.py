@@ -33,8 +33,8 @@ PLANNERS: Mapping[str, Planner] = {
     "remove-file": files.remove,
     "availability": nodes.availability,
     "label": nodes.label,
-    "rebalance": nodes.rebalance,
-    "auto-rebalance": nodes.auto_rebalance,
+    "start-operation": operations.start,
+    "schedule-operation": operations.schedule,
     "cancel-operation": operations.cancel,
     "role": nodes.role,
 }

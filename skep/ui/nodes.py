@@ -11,7 +11,6 @@ from skep.client.errors import PermissionDenied
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeRole
 from skep.explain.drains import NAMED_LIMIT, budgets_text, without_routers
-from skep.explain.rebalance import describe_mode, describe_move, describe_plan, describe_skipped
 from skep.explain.text import format_duration, join_names, pluralize
 from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
 
@@ -118,30 +117,6 @@ async def role(cluster: Cluster, params: Params) -> Plan:
         apply=lambda: cluster.membership.set_role(
             node.id, NodeRole.MANAGER if is_manager else NodeRole.WORKER
         ),
-    )
-
-
-async def rebalance(cluster: Cluster, params: Params) -> Plan:
-    """Plan a rebalancing run, and show the moves that failed in the previous run."""
-    plan, state = await cluster.rebalancing.plan(), await cluster.rebalancing.status()
-    failures = (f"in the last run, {describe_move(move)}" for move in state.run.failed)
-    return Plan(
-        effects=(*describe_plan(plan), *describe_skipped(plan), *failures),
-        command="skep node rebalance",
-        apply=cluster.rebalancing.start,
-    )
-
-
-async def auto_rebalance(cluster: Cluster, params: Params) -> Plan:
-    """Plan to turn automatic rebalancing on or off."""
-    mode, state = require_str(params, "mode"), await cluster.rebalancing.status()
-    if mode not in ("on", "off"):
-        raise BadRequest("invalid mode: must be 'on' or 'off'")
-    limit = "at most one task per minute" if mode == "on" else "no tasks"
-    return Plan(
-        effects=(f"currently, {describe_mode(state)}", f"{limit} will be moved automatically"),
-        command=f"skep node rebalance --auto {mode}",
-        apply=lambda: cluster.rebalancing.set_automatic(mode == "on"),
     )
 
 

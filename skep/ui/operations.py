@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from skep.client import Cluster
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
-from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.explain.backup_status import describe_backup, describe_series, list_warnings
 from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
 from skep.explain.operations import describe_status, display_id
-from skep.explain.text import to_seconds
-from skep.ui.calls import Params, Plan, require_str
+from skep.explain.rebalance import describe_plan, describe_skipped
+from skep.explain.text import format_duration, to_seconds
+from skep.ui.calls import BadRequest, Params, Plan, require_str
 
 # `skep backup ls` lists all of them.
 MAX_BACKUPS = 200
 MAX_FINISHED_OPERATIONS = 50
 
+# The commands for the kinds that the web UI can start.
+_COMMANDS = {OperationKind.REBALANCE: "skep node rebalance"}
 _SEVERITIES = {
     OperationPhase.COMPLETED: "good",
     OperationPhase.FAILED: "bad",
@@ -55,6 +58,39 @@ async def cancel(cluster: Cluster, params: Params) -> Plan:
         command=f"skep operation cancel {display_id(operation)}",
         apply=lambda: cluster.operations.cancel(operation.id),
     )
+
+
+async def start(cluster: Cluster, params: Params) -> Plan:
+    """Plan to start an operation that takes no arguments."""
+    kind = _require_kind(params)
+    plan = (await cluster.operations.plan(kind)).rebalance
+    return Plan(
+        effects=(*describe_plan(plan), *describe_skipped(plan)) if plan else (),
+        command=_COMMANDS[kind],
+        apply=lambda: cluster.operations.start(kind),
+    )
+
+
+async def schedule(cluster: Cluster, params: Params) -> Plan:
+    """Plan to turn the schedule of an operation on or off."""
+    kind, mode = _require_kind(params), require_str(params, "mode")
+    if mode not in ("on", "off"):
+        raise BadRequest("invalid mode: must be 'on' or 'off'")
+    interval_ns = (await cluster.info()).cluster.get_interval_ns(kind.value)
+    current = f"at most every {format_duration(interval_ns)}" if interval_ns else "only on request"
+    new = "at most once per minute" if mode == "on" else "only on request"
+    return Plan(
+        effects=(f"currently, a {kind.value} starts {current}", f"it will start {new}"),
+        command=f"{_COMMANDS[kind]} --auto {mode}",
+        apply=lambda: cluster.operations.schedule(kind, enabled=mode == "on"),
+    )
+
+
+def _require_kind(params: Params) -> OperationKind:
+    for kind in _COMMANDS:
+        if kind.value == require_str(params, "kind"):
+            return kind
+    raise BadRequest("invalid kind: the web UI cannot start this operation")
 
 
 async def backups(cluster: Cluster, params: Params) -> dict[str, object]:

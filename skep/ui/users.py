@@ -85,8 +85,8 @@ MINIMUM_ROLES: Mapping[str, UserRole] = {
     "remove-file": UserRole.DEPLOYER,
     "availability": UserRole.ADMIN,
     "label": UserRole.ADMIN,
-    "rebalance": UserRole.ADMIN,
-    "auto-rebalance": UserRole.ADMIN,
+    "start-operation": UserRole.ADMIN,
+    "schedule-operation": UserRole.ADMIN,
     "role": UserRole.ADMIN,
 }
 """The minimum role for each action that does not target a service. See `skep.ui.changes`."""

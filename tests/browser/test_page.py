@@ -67,7 +67,13 @@ def test_rebalance_shows_plan_and_starts_a_run(page: Browser, shared: LocalClust
     page.click("Rebalance")
     page.sees("skep node rebalance", within="dialog")
     page.click("Rebalance", "dialog button")
-    shared.sdk.rebalancing.wait(eventually(lambda: shared.sdk.rebalancing.status().run.number, 60))
+
+    def list_runs() -> list[str]:
+        return [
+            row.id for row in shared.sdk.operations.list(include_finished=True) if row.rebalance
+        ]
+
+    shared.sdk.operations.wait(eventually(list_runs, 60)[0])
 
 
 def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCluster) -> None:

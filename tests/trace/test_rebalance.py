@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from random import Random
 from typing import Any
@@ -13,15 +13,14 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.operations import Operation, OperationKind
-from skep.domain.rows.rebalance import (
-    CancelRebalanceRequest,
-    Rebalance,
-    SetAutoRebalanceRequest,
-    StartRebalanceRequest,
-    TaskMove,
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+    OperationPhase,
+    ScheduleOperationRequest,
+    StartOperationRequest,
 )
-from skep.domain.rows.reboots import Reboot
+from skep.domain.rows.rebalance import Rebalance, TaskMove
 from skep.domain.rows.states import TaskState, Writer
 from skep.domain.spec.service import (
     DisruptionBudget,
@@ -36,28 +35,66 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.manager.operations.rebalance.actor import Rebalancer
-from skep.manager.operations.rebalance.core import api, steps
+from skep.explain.operations import describe_status
+from skep.manager.database.reconciler.loop import Reconciler
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations import api, transitions
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import LeaderFacts, Step, list_states
+from skep.manager.operations.rebalance.core import runs
 from skep.manager.operations.rebalance.core.planner import Planner
+from skep.manager.operations.rebalance.driver import find_move
+from skep.manager.operations.schedules import OperationScheduler
+from tests.trace import test_reboots as reboots
+from tests.trace.support.operations import IDS, take_step
 from tests.trace.support.stage import ACTORS, Behavior, Stage, spec
 
 VOLUME = Mount(kind=MountKind.VOLUME, source="data", target="/data")
 START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
+KIND = OperationKind.REBALANCE
+
+
+class Controller(Reconciler):
+    """Advances rebalancing like the operation controller, but runs its job within the same pass."""
+
+    kinds = frozenset((Operation,))
+
+    def __init__(self, *args: Any, leader: LeaderFacts) -> None:
+        super().__init__(*args)
+        self._leader = leader
+
+    def all_keys(self) -> tuple[Hashable, ...]:
+        return tuple(operation.id for operation, _ in list_states(self.store.tables, Rebalance))
+
+    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+        return self.all_keys()
+
+    async def reconcile(self, key: Hashable) -> None:
+        def open_step(tx: Transaction) -> Step[Rebalance]:
+            return Step(tx, str(key), self.env.ids.new_id, self._leader)
+
+        if key in self.all_keys():
+            self.requeue_after(key, 0.5)
+            await self.update_if_due(lambda tx: transitions.advance(open_step(tx)))
+        view, now_ns = self.store.tables, self.store.wall_ns
+        if transitions.find_job(step := open_step(Transaction(view, now_ns))) is not None:
+            move = await find_move(view, now_ns, self.env.clock, step.state)
+            await self.update_if_due(lambda tx: runs.record_plan(open_step(tx), move))
 
 
 @pytest.fixture
 def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     """Return a cluster with one node."""
     silent_ns: dict[str | None, int | None] = {}
-    create = partial(Rebalancer, silent_ns=lambda task: silent_ns.get(task.node_id, 0))
+    leader = LeaderFacts(silent_ns=lambda task: silent_ns.get(task.node_id, 0))
+    create = partial(Controller, leader=leader)
+    monkeypatch.setitem(ACTORS, "schedules", (OperationScheduler, Writer.ORCHESTRATOR))
     monkeypatch.setitem(ACTORS, "rebalancer", (create, Writer.ORCHESTRATOR))
     stage = Stage()
     stage.silent_ns = silent_ns
     stage.register("n1", labels=(("zone", "a"),))
     return stage
-
-
-REBOOT = Operation(id="r", kind=OperationKind.REBOOT, reboot=Reboot(pending=()))
 
 
 def crowd(stage: Stage, *specs: ServiceSpec) -> None:
@@ -73,18 +110,33 @@ def plan(stage: Stage) -> list[TaskMove]:
     return list(filter(None, Planner(stage.store.tables, stage.store.wall_ns).plan()))
 
 
+def list_runs(stage: Stage) -> list[Operation]:
+    return [row for row in stage.store.tables.all(Operation) if row.kind is KIND]
+
+
+def latest(stage: Stage) -> Operation:
+    return max(list_runs(stage), key=lambda row: (not row.is_finished, row.created_at_ns, row.id))
+
+
 def state(stage: Stage) -> Rebalance:
-    return steps.read_state(stage.store.tables)
+    run = latest(stage).rebalance
+    assert run is not None
+    return run
 
 
 def start(stage: Stage) -> None:
-    stage.store.commit(lambda tx: api.start_rebalance(tx, StartRebalanceRequest(request_id="r")))
+    request = StartOperationRequest(request_id="r", kind=KIND)
+    stage.store.commit(lambda tx: api.start_operation(tx, request, IDS.__next__))
     stage.settle()
 
 
-def set_interval(stage: Stage, seconds: int) -> None:
-    request = SetAutoRebalanceRequest(request_id="r", interval_ns=seconds * SECOND_NS)
-    stage.store.commit(lambda tx: api.set_auto_rebalance(tx, request))
+def cancel(stage: Stage) -> None:
+    take_step(stage, latest(stage).id, lambda step: transitions.cancel(step, "ada", force=False))
+
+
+def set_interval(stage: Stage, seconds: int, kind: OperationKind = KIND) -> None:
+    request = ScheduleOperationRequest(request_id="r", kind=kind, interval_ns=seconds * SECOND_NS)
+    stage.store.commit(lambda tx: api.schedule_operation(tx, request))
 
 
 def wait(stage: Stage, seconds: int, behave: Behavior | None = None) -> None:
@@ -96,7 +148,7 @@ def wait(stage: Stage, seconds: int, behave: Behavior | None = None) -> None:
 
 def rebalance(stage: Stage, behave: Behavior | None = None) -> Rebalance:
     start(stage)
-    while state(stage).run.is_active:
+    while not latest(stage).is_finished:
         assert stage.clock.at < 3600
         wait(stage, 3, behave)
     return state(stage)
@@ -124,26 +176,26 @@ def test_new_node_is_filled_with_fewest_moves_as_planned(stage: Stage, seed: int
         stage.register(name)
     crowd(stage, *(spec(f"s{n}", replicas=rng.choice((1, 1, 2, 3, 4, 7))) for n in range(5)))
     planned, total = plan(stage), count(stage).total()
-    history = rebalance(stage).history
+    history = rebalance(stage).latest
     assert [move.task_id for move in history] == [move.task_id for move in planned]
     assert len(history) == total // (len(nodes) + 1)
     for name in ("", *(service.name for service in stage.store.tables.all(Service))):
         counts = [count(stage, name)[node] for node in (*nodes, "new")]
         assert max(counts) - min(counts) <= 1
-    assert rebalance(stage).run.moved == 0
+    assert rebalance(stage).moved == 0
 
 
 def test_spread_preference_comes_before_counts_per_node(stage: Stage) -> None:
     stage.register("n2", labels=(("zone", "a"),))
     crowd(stage, spec(replicas=8, placement=Placement(preferences=("node.labels.zone",))))
-    assert rebalance(stage).run.moved == 4
+    assert rebalance(stage).moved == 4
     assert count(stage) == {"n1": 2, "n2": 2, "new": 4}
 
 
 def test_destination_is_not_overcommitted(stage: Stage) -> None:
     crowd(stage, spec(replicas=6, reservations=Resources(cpu_nano=SECOND_NS)))
     stage.register("new", cpu_nano=SECOND_NS)
-    assert not rebalance(stage).run.failed
+    assert not rebalance(stage).failed
     assert count(stage) == {"n1": 5, "new": 1}
 
 
@@ -175,7 +227,7 @@ def test_tasks_that_never_move(stage: Stage, settings: dict[str, Any]) -> None:
 def test_old_task_stays_if_replacement_fails(stage: Stage, behave: Behavior, error: str) -> None:
     crowd(stage, spec(replicas=4))
     before = stage.tasks()
-    (failed,) = rebalance(stage, behave).run.failed
+    (failed,) = rebalance(stage, behave).failed
     assert error in failed.error
     assert stage.tasks() == before
 
@@ -187,11 +239,8 @@ def test_old_task_stays_if_destination_goes_silent(stage: Stage) -> None:
     wait(stage, 30)
     stage.kill_node("new")
     wait(stage, 6)
-    assert state(stage).run.failed
+    assert state(stage).failed
     assert count(stage) == {"n1": 2}
-
-
-CANCEL = partial(api.cancel_rebalance, request=CancelRebalanceRequest(request_id="r"))
 
 
 @pytest.mark.parametrize(
@@ -203,8 +252,7 @@ CANCEL = partial(api.cancel_rebalance, request=CancelRebalanceRequest(request_id
         (lambda stage: stage.set_availability("n1", Availability.DRAIN), 2),
         (lambda stage: stage.set_availability("new", Availability.DRAIN), 2),
         (lambda stage: stage.kill_node("n1"), 2),
-        (lambda stage: stage.store.commit(CANCEL), 2),
-        (lambda stage: stage.store.commit(lambda tx: tx.create(REBOOT)), 2),
+        (cancel, 2),
     ],
 )
 def test_other_changes_take_precedence(
@@ -215,8 +263,8 @@ def test_other_changes_take_precedence(
     stage.run()
     change(stage)
     wait(stage, 60)
-    assert state(stage).history[0].error
-    assert not state(stage).run.is_active
+    assert state(stage).failed[0].error
+    assert latest(stage).is_finished
     assert count(stage).total() == replicas
 
 
@@ -236,10 +284,66 @@ def test_automatic_mode_retries_a_failed_move_after_an_hour(stage: Stage) -> Non
     crowd(stage, spec(replicas=2))
     set_interval(stage, 10)
     wait(stage, 120, crash_on_new)
-    assert len(state(stage).history) == 1
+    assert [row.phase for row in list_runs(stage)] == [OperationPhase.FAILED]
     stage.advance(3600)
     wait(stage, 30)
     assert count(stage) == {"n1": 1, "new": 1}
+
+
+def test_automatic_mode_records_nothing_if_there_is_nothing_to_move(stage: Stage) -> None:
+    crowd(stage, spec(replicas=2))
+    set_interval(stage, 10)
+    wait(stage, 300)
+    assert [(row.author, row.phase) for row in list_runs(stage)] == [
+        ("schedule", OperationPhase.COMPLETED)
+    ]
+
+
+def test_user_takes_over_an_automatic_run(stage: Stage) -> None:
+    crowd(stage, spec(replicas=6))
+    set_interval(stage, 3600)
+    stage.settle()
+    assert state(stage).is_scheduled
+    assert (rebalance(stage).moved, len(list_runs(stage))) == (3, 1)
+
+
+def test_service_that_another_operation_uses_is_skipped(stage: Stage) -> None:
+    crowd(stage, spec("busy", replicas=2), spec(replicas=2))
+    backup = Operation(id="b", kind=OperationKind.BACKUP, claims=(claims.on_service("busy"),))
+    stage.store.commit(lambda tx: tx.create(backup))
+    assert {move.service_name for move in rebalance(stage).latest} == {"web"}
+    assert latest(stage).phase is OperationPhase.COMPLETED
+
+
+def test_waits_for_a_reboot_of_any_node(stage: Stage) -> None:
+    crowd(stage, spec(replicas=2))
+    reboots.boot(stage, "other")
+    reboots.start(stage, "other")
+    reboots.run(stage)
+    start(stage)
+    wait(stage, 9)
+    assert "waiting for the reboot of other" in describe_status(latest(stage))
+    assert count(stage) == {"n1": 2}
+    reboots.boot(stage, "other", "second")
+    reboots.run(stage)
+    wait(stage, 30)
+    assert (latest(stage).phase, state(stage).moved) == (OperationPhase.COMPLETED, 1)
+
+
+def test_reboot_waits_for_a_move(stage: Stage) -> None:
+    crowd(stage, spec(replicas=2))
+    reboots.boot(stage, "n1")
+    start(stage)
+    reboots.start(stage, "n1", accept=True)
+    assert "waiting for the rebalance" in describe_status(reboots.run(stage, 1))
+    wait(stage, 30)
+    assert count(stage) == {"n1": 1, "new": 1}
+    assert reboots.run(stage, 1).phase is OperationPhase.DRAINING
+
+
+def test_kind_that_takes_arguments_cannot_be_scheduled(stage: Stage) -> None:
+    with pytest.raises(Rejected, match="takes arguments"):
+        set_interval(stage, 60, OperationKind.REBOOT)
 
 
 def test_short_interval_is_rejected(stage: Stage) -> None:

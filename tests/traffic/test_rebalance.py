@@ -31,6 +31,11 @@ def test_rebalancing_loses_no_request(plane: str, tmp_path_factory: pytest.TempP
         def list_ids(service: str) -> set[str]:
             return {task.id for task in site.sdk.tasks.list(service=service) if task.is_wanted}
 
+        def list_outcomes() -> list[tuple[int, int]]:
+            operations = site.sdk.operations.list(include_finished=True)
+            runs = (row.rebalance for row in operations if row.rebalance and row.is_finished)
+            return [(run.moved, len(run.failed)) for run in runs]
+
         picky, statuses = list_ids("shop_picky"), Counter[int]()
         assert skep("node", "rebalance", "--dry-run").count("w1 -> w2") == 3
         with ThreadPoolExecutor() as pool:
@@ -43,7 +48,7 @@ def test_rebalancing_loses_no_request(plane: str, tmp_path_factory: pytest.TempP
         assert run.result().returncode == Exit.REFUSED
         assert "shop_picky.2 was not moved to w2: its replacement failed" in run.result().stderr
         assert list_ids("shop_picky") == picky
-        assert "2 moved, 1 failed" in skep("node", "rebalance", "--status")
+        assert list_outcomes() == [(2, 1)]
 
         skep("service", "rm", "shop_picky")
         assert "nothing to move" in skep("node", "rebalance")
@@ -52,6 +57,6 @@ def test_rebalancing_loses_no_request(plane: str, tmp_path_factory: pytest.TempP
         eventually(lambda: len(list_ids("shop_web") & before) == 2, WAIT_S)
         skep("node", "update", "w2", "--availability", "active")
         assert "every 10" in skep("node", "rebalance", "--auto", "on", "--interval", "10s")
-        eventually(lambda: len(site.sdk.rebalancing.status().history) == 4, WAIT_S)
-        assert not site.sdk.rebalancing.status().history[-1].error
+        eventually(lambda: len(list_outcomes()) == 3, WAIT_S)
+        assert list_outcomes() == [(2, 1), (0, 0), (1, 0)]
         assert "is off" in skep("node", "rebalance", "--auto", "off")

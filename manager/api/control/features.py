@@ -48,7 +48,8 @@ def get_method_name(handler: Handler) -> str:
 def _load_operations() -> Sequence[Handler]:
     from skep.manager.operations import api
 
-    return api.list_operations, api.get_operation, api.cancel_operation
+    writes = api.start_operation, api.schedule_operation, api.cancel_operation
+    return *writes, api.list_operations, api.get_operation, api.plan_operation
 
 
 def _load_moves() -> Sequence[Handler]:
@@ -69,14 +70,6 @@ def _load_upgrades() -> Sequence[Handler]:
     from skep.manager.operations.upgrades.core import api
 
     return (api.upgrade_nodes,)
-
-
-def _load_rebalancing() -> Sequence[Handler]:
-    from skep.manager.operations.rebalance import reads
-    from skep.manager.operations.rebalance.core import api
-
-    writes = api.start_rebalance, api.cancel_rebalance, api.set_auto_rebalance
-    return *writes, reads.get_rebalance, reads.plan_rebalance
 
 
 def _load_backups() -> Sequence[Handler]:
@@ -131,16 +124,15 @@ def _declare(
 
 
 FEATURES: Mapping[str, FeatureMethod] = {
-    **_declare(_load_operations, writes="CancelOperation", reads="ListOperations GetOperation"),
+    **_declare(
+        _load_operations,
+        writes="StartOperation ScheduleOperation CancelOperation",
+        reads="ListOperations GetOperation",
+        calls="PlanOperation",
+    ),
     **_declare(_load_moves, writes="MoveVolumes RemoveOldCopy", reads="PlanDrain"),
     **_declare(_load_reboots, writes="RebootNodes", calls="PlanReboot"),
     **_declare(_load_upgrades, writes="UpgradeNodes"),
-    **_declare(
-        _load_rebalancing,
-        writes="StartRebalance CancelRebalance SetAutoRebalance",
-        reads="GetRebalance",
-        calls="PlanRebalance",
-    ),
     **_declare(_load_backups, writes="RunBackup RemoveBackup", reads="ListBackups"),
     **_declare(
         _load_backup_policy, reads="GetBackupPolicy GetRecoveryKey", calls="SetBackupPolicy"

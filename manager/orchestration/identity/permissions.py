@@ -77,7 +77,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "MoveVolumes RemoveOldCopy PlanDrain "
             "PlanReboot RebootNodes UpgradeNodes "
-            "PlanRebalance StartRebalance CancelRebalance SetAutoRebalance GetRebalance "
+            "PlanOperation StartOperation ScheduleOperation "
             "AcceptDuplicate DismissDuplicate "
             "AddChannel TestChannel RemoveChannel GetNotifications "
             "TransferLeadership BackupCluster SetAutolock GetUnlockKey EnableStorage",

@@ -405,8 +405,6 @@ class NodeRebalanceOptions(ClusterOptions):
 
     dry_run: bool
     detach: bool
-    status: bool
-    cancel: bool
     auto: str | None
     interval_s: float | None
 
@@ -416,8 +414,6 @@ def _add_rebalance(node: Subparsers) -> None:
     parser = command(node, "rebalance", "rebalance.rebalance", NodeRebalanceOptions, text, target)
     parser.switch("--dry-run", "list the moves without making them")
     parser.switch("-d --detach", "exit immediately instead of waiting")
-    parser.switch("--status", "show the settings, the progress and recent moves")
-    parser.switch("--cancel", "cancel the current run")
     parser.value("--auto", "MODE", "turn automatic rebalancing on or off", choices=("on", "off"))
     text = "minimum time between automatic moves (default: 1m)"
     parser.value("--interval", "DURATION", text, dest="interval_s", type=seconds)

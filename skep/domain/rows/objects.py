@@ -69,6 +69,15 @@ class ProcessPolicy(enum.Enum):
     OFF = "off"
 
 
+class OperationSchedule(Struct, frozen=True, kw_only=True):
+    """Makes the leader start operations of one kind whenever they have something to do."""
+
+    kind: str
+    """The value of an `OperationKind`."""
+    interval_ns: int
+    """The minimum time between the end of one operation and the start of the next."""
+
+
 class Cluster(Object, frozen=True, kw_only=True):
     """The singleton row that describes the cluster. Its ID is the cluster ID."""
 
@@ -94,6 +103,11 @@ class Cluster(Object, frozen=True, kw_only=True):
     """The ranges that the first machine used when the cluster was created, as in the node attribute
     `network.routes`. The ingress network is allocated before any node has registered.
     """
+    schedules: tuple[OperationSchedule, ...] = ()
+
+    def get_interval_ns(self, kind: str) -> int:
+        """Return the interval of a kind of operation, or 0 if it has no schedule."""
+        return next((row.interval_ns for row in self.schedules if row.kind == kind), 0)
 
 
 class Network(Object, frozen=True, kw_only=True):
@@ -401,7 +415,7 @@ class TaskRole(enum.Enum):
     TRIAL = "trial"
     """A volume move prepares the task to test its target. It never starts."""
     PROVISIONAL = "provisional"
-    """Rebalancing runs the task alongside the slot's task. It serves traffic once it is ready, and
+    """An operation runs the task alongside the slot's task. It serves traffic once it is ready, and
     becomes a regular task when it takes over or is discarded.
     """
 

@@ -8,6 +8,7 @@ from skep.domain.base import Struct
 from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.moves import Evacuation, VolumeMove
 from skep.domain.rows.objects import Object
+from skep.domain.rows.rebalance import Rebalance, RebalancePlan
 from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
@@ -184,6 +185,7 @@ class Operation(Object, frozen=True, kw_only=True):
     evacuation: Evacuation | None = None
     reboot: Reboot | None = None
     upgrade: Upgrade | None = None
+    rebalance: Rebalance | None = None
     backup: BackupRun | None = None
     restore: Restore | None = None
     recovery: Recovery | None = None
@@ -224,3 +226,41 @@ class CancelOperationRequest(Struct, frozen=True, kw_only=True):
     ref: str
     force: bool = False
     """Do not wait for a node to undo its part. The operation's warning then says what is left."""
+
+
+class PlanOperationRequest(Struct, frozen=True, kw_only=True):
+    """Requests what StartOperation would do."""
+
+    kind: OperationKind
+
+
+class OperationPlan(Struct, frozen=True, kw_only=True):
+    """What an operation would do if it started now. The field of its kind is set."""
+
+    rebalance: RebalancePlan | None = None
+
+
+class StartOperationRequest(Struct, frozen=True, kw_only=True):
+    """Starts an operation of a kind that takes no arguments, or joins the one in progress."""
+
+    request_id: str
+    kind: OperationKind
+
+    @property
+    def name(self) -> str:
+        """The request's subject in the audit log."""
+        return self.kind.value
+
+
+class ScheduleOperationRequest(Struct, frozen=True, kw_only=True):
+    """Sets or removes the schedule of a kind that takes no arguments. See `OperationSchedule`."""
+
+    request_id: str
+    kind: OperationKind
+    interval_ns: int = 0
+    """From 10 seconds to 24 hours, or 0 to remove the schedule."""
+
+    @property
+    def name(self) -> str:
+        """The request's subject in the audit log."""
+        return self.kind.value

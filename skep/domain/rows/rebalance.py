@@ -1,11 +1,8 @@
-"""The state of task rebalancing, and the requests that control it."""
+"""The state and the plan of an operation that moves tasks to less crowded nodes."""
 
 from __future__ import annotations
 
 from skep.domain.base import NodeId, ServiceId, Struct, TaskId
-from skep.domain.rows.objects import Object
-
-REBALANCE_ID = "rebalance"
 
 
 class TaskMove(Struct, frozen=True, kw_only=True):
@@ -14,8 +11,10 @@ class TaskMove(Struct, frozen=True, kw_only=True):
     task_id: TaskId
     task_name: str
     service_id: ServiceId
+    service_name: str
     source: str
     """Name of the task's node."""
+    source_id: NodeId
     destination: str
     """Name of the node for its replacement."""
     destination_id: NodeId
@@ -27,28 +26,17 @@ class TaskMove(Struct, frozen=True, kw_only=True):
     """Why the replacement was abandoned."""
 
 
-class RebalanceRun(Struct, frozen=True, kw_only=True):
-    """A rebalancing run that a user has requested."""
+class Rebalance(Struct, frozen=True, kw_only=True):
+    """The state of an operation that moves one task at a time. At most one is unfinished."""
 
-    number: int = 0
-    is_active: bool = False
+    is_scheduled: bool = False
+    """Whether the leader has started it automatically. It then attempts only one move."""
+    current: TaskMove | None = None
     moved: int = 0
     """The number of tasks that have been moved."""
+    latest: tuple[TaskMove, ...] = ()
+    """The latest successful moves, oldest first."""
     failed: tuple[TaskMove, ...] = ()
-    error: str = ""
-    """Why the run stopped early."""
-
-
-class Rebalance(Object, frozen=True, kw_only=True):
-    """The cluster's rebalancing settings and progress. There is at most one such row."""
-
-    interval_ns: int = 0
-    """The minimum time between automatic moves, or 0 if automatic rebalancing is disabled."""
-    run: RebalanceRun = RebalanceRun()
-    """The latest requested run."""
-    current: TaskMove | None = None
-    history: tuple[TaskMove, ...] = ()
-    """The latest finished moves, oldest first."""
 
 
 class SkippedService(Struct, frozen=True, kw_only=True):
@@ -58,39 +46,10 @@ class SkippedService(Struct, frozen=True, kw_only=True):
     reason: str
 
 
-class PlanRebalanceRequest(Struct, frozen=True, kw_only=True):
-    """Requests the moves that a run would make."""
-
-
-class PlanRebalanceResponse(Struct, frozen=True, kw_only=True):
+class RebalancePlan(Struct, frozen=True, kw_only=True):
     """The moves that a run would make, in order."""
 
     moves: tuple[TaskMove, ...] = ()
     skipped: tuple[SkippedService, ...] = ()
     has_more: bool = False
     """Whether `moves` is truncated."""
-
-
-class GetRebalanceRequest(Struct, frozen=True, kw_only=True):
-    """Requests the settings and progress of rebalancing."""
-
-    allow_stale: bool = False
-
-
-class StartRebalanceRequest(Struct, frozen=True, kw_only=True):
-    """Starts a run, unless one is in progress."""
-
-    request_id: str
-
-
-class CancelRebalanceRequest(Struct, frozen=True, kw_only=True):
-    """Cancels the run that is in progress."""
-
-    request_id: str
-
-
-class SetAutoRebalanceRequest(Struct, frozen=True, kw_only=True):
-    """Sets `Rebalance.interval_ns`."""
-
-    request_id: str
-    interval_ns: int = 0

@@ -52,10 +52,11 @@ export function home(main, live) {
 }
 
 function rebalanceButtons(may) {
+  const kind = "rebalance";
   const mode = { name: "mode", label: "Automatic rebalancing", options: ["on", "off"] };
   return [
-    action(may, "Rebalance", "rebalance", () => change("Rebalance", "rebalance", {})),
-    action(may, mode.label, "auto-rebalance", () => edit("Set mode", "auto-rebalance", {}, [mode])),
+    action(may, "Rebalance", "start-operation", () => change("Rebalance", "start-operation", { kind })),
+    action(may, mode.label, "schedule-operation", () => edit("Set mode", "schedule-operation", { kind }, [mode])),
   ];
 }
 

@@ -13,6 +13,7 @@ import pytest
 from skep.client import Cluster
 from skep.client.errors import FailedPrecondition
 from skep.domain.rows.nodes import Availability
+from skep.domain.rows.operations import OperationKind
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
@@ -49,16 +50,19 @@ async def rebalance(world: World) -> None:
         crash_leaders(cluster)
         empty[0].host.behavior = TaskBehavior(start_error=1.0, is_final=1.0, mean_call_s=1.0)
         with pytest.raises(FailedPrecondition, match=f"was not moved to {empty[0].name}"):
-            await _run(client)
+            await run_rebalance(client)
         empty[0].host.behavior = TaskBehavior()
-        await _run(client)
+        await run_rebalance(client)
         await wait_for_services(cluster)
         nodes = Counter(process.assignment.task.node_id for process in cluster.list_running())
         assert len(nodes) == len(cluster.workers), nodes
         assert max(nodes.values()) - min(nodes.values()) <= 1, nodes
-        assert await _run(client) == 0
+        assert await run_rebalance(client) == 0
 
 
-async def _run(client: Cluster) -> int:
-    state = await client.rebalancing.start()
-    return (await client.rebalancing.wait(state.run.number)).moved
+async def run_rebalance(client: Cluster) -> int:
+    """Rebalance the cluster, and return the number of tasks that were moved."""
+    started = await client.operations.start(OperationKind.REBALANCE)
+    run = (await client.operations.wait(started.id)).rebalance
+    assert run is not None
+    return run.moved

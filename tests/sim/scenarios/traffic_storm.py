@@ -14,6 +14,7 @@ from collections import Counter
 from skep.client import ClientError, Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Availability
+from skep.domain.rows.operations import OperationKind
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
@@ -25,6 +26,7 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios import canaries
 from tests.sim.scenarios.autoscaling import ON_CPU, ON_QUEUE, QUEUE_URL, wait_for_counts
 from tests.sim.scenarios.judged_canaries import WEB
+from tests.sim.scenarios.rebalance import run_rebalance
 from tests.sim.scenarios.sleep import SleepClients, sleeper
 from tests.sim.scenarios.stacks import inject_random_outage
 from tests.sim.scenarios.updates import start_cluster
@@ -59,7 +61,7 @@ async def traffic_storm(world: World) -> None:
         await client.services.create(ROUTER)
         await client.stacks.deploy(STACK)
         await client.stacks.wait(STACK.name, timeout_s=SETTLED_S)
-        await client.rebalancing.set_automatic(True, interval_s=10)
+        await client.operations.schedule(OperationKind.REBALANCE, interval_s=10)
         storm = _Storm(cluster, client, load)
         await storm.run()
         await storm.settle()
@@ -107,10 +109,10 @@ class _Storm:
         cluster, client = self._cluster, self._client
         await wait_for_counts(cluster, s_web=2, s_api=3, s_docs=0, s_mail=0)
         for _ in range(2):
-            run = await client.rebalancing.wait((await client.rebalancing.start()).run.number)
+            moved = await run_rebalance(client)
         nodes = Counter(process.machine for process in cluster.list_running())
-        if run.moved or max(nodes.values()) - min(nodes.values()) > 1:
-            raise Violation(f"the nodes are not balanced: {nodes}, {run}")
+        if moved or max(nodes.values()) - min(nodes.values()) > 1:
+            raise Violation(f"the nodes are not balanced: {nodes}, {moved} moved")
         await self._docs.visit(cluster.workers[0], 1.0)
         expected = {spec.name: with_release(spec, "last").task.run for spec in SPECS}
         for spec in (process.assignment.spec for process in cluster.list_running()):
@@ -146,7 +148,7 @@ class _Storm:
         await self._client.nodes.update(node, availability=Availability.DRAIN)
         await asyncio.sleep(self._rng.uniform(0.0, 5.0))
         await self._client.nodes.update(node, availability=Availability.ACTIVE)
-        await self._client.rebalancing.start()
+        await self._client.operations.start(OperationKind.REBALANCE)
 
     async def _visit(self) -> None:
         # A connection may fail here, because its task's node or release may be the faulty one.

@@ -214,8 +214,8 @@ def test_minimum_roles_match_api_permissions() -> None:
         "remove-file": "Control/RemoveSecret",
         "availability": "Control/UpdateNode",
         "label": "Control/UpdateNode",
-        "rebalance": "Control/StartRebalance",
-        "auto-rebalance": "Control/SetAutoRebalance",
+        "start-operation": "Control/StartOperation",
+        "schedule-operation": "Control/ScheduleOperation",
         "role": "Identity/SetNodeRole",
         "cancel-operation": "Control/CancelOperation",
     }

@@ -21,7 +21,7 @@ from skep.domain.messages.control import (
 from skep.domain.releases import with_preserved_fields
 from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
@@ -225,10 +225,9 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
 def _find_regular_task(tx: Transaction, ref: str) -> Task:
     task = find(tx, Task, ref)
     if task.is_extra:
-        operation = "a volume move" if task.role is TaskRole.TRIAL else "rebalancing"
         raise failed_precondition(
-            f"task {task.id} is a {task.role.value} task that belongs to {operation}; cancel that "
-            f"operation, or specify {task.name} for the slot's task"
+            f"task {task.id} is a {task.role.value} task that belongs to an operation; cancel "
+            f"that operation, or specify {task.name} for the slot's task"
         )
     return task
 

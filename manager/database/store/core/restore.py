@@ -21,7 +21,6 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
-from skep.domain.rows.rebalance import Rebalance, RebalanceRun
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.store.core.command import Database
@@ -80,8 +79,6 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
     match row:
         case User():
             return replace(row, serials=(), expires_at_ns=0)
-        case Rebalance():
-            return replace(row, run=RebalanceRun(), current=None, history=())
         case Cluster():
             return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():

@@ -33,7 +33,6 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
-from skep.domain.rows.rebalance import Rebalance
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User
 from skep.domain.spec.service import NAMESPACE
@@ -71,7 +70,6 @@ TABLES: Mapping[str, type[Object]] = {
     "notification_channel": NotificationChannel,
     "incident": Incident,
     "notification": Notification,
-    "rebalance": Rebalance,
 }
 """All tables by their on-disk name, in snapshot order."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.members import is_numbered
 from skep.domain.rows.objects import Service
-from skep.domain.rows.operations import Operation
+from skep.domain.rows.operations import ClaimResource
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, RestartCondition, ServiceMode
 from skep.domain.storage import (
@@ -16,6 +16,7 @@ from skep.domain.storage import (
 )
 from skep.domain.updates import find_overlap_obstacle
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core import claims
 from skep.manager.orchestration.orchestrator.core.slots import is_up_to_date
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
@@ -26,10 +27,11 @@ def has_replicas(service: Service) -> bool:
     return is_active and service.spec.mode is ServiceMode.REPLICATED and service.spec.replicas > 0
 
 
-def find_cluster_obstacle(view: View) -> str:
-    """Return why no task may be moved now, or "" if tasks may be moved."""
-    is_rebooting = any(row.reboot and not row.is_finished for row in view.all(Operation))
-    return "a rolling reboot is in progress" if is_rebooting else ""
+def list_claimed_services(view: View) -> set[str]:
+    """Return the names of the services that operations of other kinds hold or are waiting for."""
+    others = (operation for operation in claims.list_active(view) if operation.rebalance is None)
+    wanted = (claim for operation in others for claim in operation.claims)
+    return {claim.key for claim in wanted if claim.resource is ClaimResource.SERVICE}
 
 
 def find_obstacle(view: View, snapshot: Snapshot) -> str:

@@ -100,6 +100,7 @@ class Planner:
 
     def _read(self) -> Iterator[None]:
         view = self._view
+        busy = eligibility.list_claimed_services(view)
         places = VolumeLocations(view.all(Volume), self._loads)
         for service in sorted(view.all(Service), key=lambda service: service.name):
             yield None
@@ -107,7 +108,8 @@ class Planner:
             count_loads(self._loads, snapshot.tasks, reader.without_storage, self._now_ns)
             if not eligibility.has_replicas(service):
                 continue
-            if reason := eligibility.find_obstacle(view, snapshot):
+            reason = "another operation is using it" if service.name in busy else ""
+            if reason := reason or eligibility.find_obstacle(view, snapshot):
                 self.skipped.append(SkippedService(name=service.name, reason=reason))
                 continue
             tasks = [t for t in snapshot.tasks if t.is_wanted and t.node_id in self._loads]
@@ -172,7 +174,9 @@ class Planner:
             task_id=task.id,
             task_name=task.name,
             service_id=task.service_id,
+            service_name=task.service_name,
             source=source.node.name,
+            source_id=source.node.id,
             destination=best.node.name,
             destination_id=best.node.id,
         )

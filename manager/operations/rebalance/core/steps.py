@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, TaskRole
-from skep.domain.rows.rebalance import REBALANCE_ID, Rebalance, TaskMove
+from skep.domain.rows.rebalance import TaskMove
 from skep.domain.rows.states import DesiredState
 from skep.explain.text import format_duration
 from skep.manager.database.store.core.tables import View
@@ -23,87 +23,50 @@ from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.orchestrator.core.snapshot import SilentNs, Snapshot, read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
 
-HISTORY_LIMIT = 50
-# So many failures point to a problem that further attempts will not solve.
-FAILURES_LIMIT = 10
-# How long automatic rebalancing remembers a failed move.
-RETRY_AFTER_NS = 3600 * SECOND_NS
 ERROR_LIMIT = 500
 _INTERRUPTED = "another change to the service took precedence"
 
 
-def read_state(view: View) -> Rebalance:
-    """Return the stored state, or the default state if rebalancing has never been used."""
-    return view.get(Rebalance, REBALANCE_ID) or Rebalance(id=REBALANCE_ID)
-
-
-def list_failures(state: Rebalance, now_ns: int) -> tuple[TaskMove, ...]:
-    """Return the failed moves that must not be repeated yet."""
-    if state.run.is_active:
-        return state.run.failed
-    since_ns = now_ns - RETRY_AFTER_NS
-    return tuple(move for move in state.history if move.error and move.finished_at_ns > since_ns)
-
-
-def start_move(tx: Transaction, move: TaskMove, new_id: Callable[[], str]) -> None:
-    """Start a planned move, unless its task can no longer be moved."""
+def start_move(tx: Transaction, move: TaskMove, new_id: Callable[[], str]) -> TaskMove | None:
+    """Start a planned move and return it, or return None if its task can no longer be moved."""
     service, old = tx.get(Service, move.service_id), tx.get(Task, move.task_id)
     if service is None or old is None or not old.is_wanted:
-        return
+        return None
     snapshot = read_snapshot(tx, service, tx.now_ns, new_id)
-    if not eligibility.find_obstacle(tx, snapshot):
-        new = replace(
-            snapshot.new_task(old.slot, old.revision),
-            role=TaskRole.PROVISIONAL,
-            target_node_id=move.destination_id,
-        )
-        tx.create(new)
-        tx.update(replace(read_state(tx), current=replace(move, replacement_id=new.id)))
+    if eligibility.find_obstacle(tx, snapshot):
+        return None
+    new = replace(
+        snapshot.new_task(old.slot, old.revision),
+        role=TaskRole.PROVISIONAL,
+        target_node_id=move.destination_id,
+    )
+    tx.create(new)
+    return replace(move, replacement_id=new.id)
 
 
-def advance_move(tx: Transaction, silent_ns: SilentNs) -> None:
-    """Take the next step of the current move, if there is one."""
-    state = read_state(tx)
-    if (move := state.current) is None:
-        return
+def advance_move(tx: Transaction, move: TaskMove, silent_ns: SilentNs) -> TaskMove | None:
+    """Finish a move and return it, or return None if its replacement needs more time."""
     service = tx.get(Service, move.service_id)
     snapshot = None if service is None else read_snapshot(tx, service, tx.now_ns, str, silent_ns)
     old, new = tx.get(Task, move.task_id), tx.get(Task, move.replacement_id or "")
-    if move.finished_at_ns:
-        # The next move may need the resources of the task that is stopping.
-        stopped = new if move.error else old
-        if not (snapshot and stopped and _is_stopping(snapshot, stopped, move)):
-            tx.update(replace(state, current=None))
-    elif not (snapshot and old and new and old.is_wanted and new.is_wanted):
-        abandon_move(tx, _INTERRUPTED)
-    elif (
-        error := eligibility.find_cluster_obstacle(tx)
-        or eligibility.find_obstacle(tx, snapshot)
-        or _find_failure(tx, snapshot, new)
-    ):
-        abandon_move(tx, error)
-    elif is_proven(snapshot, new):
-        tx.update(new.as_regular())
-        tx.update(replace(old, desired_state=DesiredState.SHUTDOWN))
-        _finish(tx, state, move)
+    if not (snapshot and old and new and old.is_wanted and new.is_wanted):
+        return abandon_move(tx, move, _INTERRUPTED)
+    if error := eligibility.find_obstacle(tx, snapshot) or _find_failure(tx, snapshot, new):
+        return abandon_move(tx, move, error)
+    if not is_proven(snapshot, new):
+        return None
+    tx.update(new.as_regular())
+    tx.update(replace(old, desired_state=DesiredState.SHUTDOWN))
+    return replace(move, finished_at_ns=tx.now_ns)
 
 
-def abandon_move(tx: Transaction, error: str) -> None:
-    """Remove the provisional task of the current move, unless the move has finished."""
-    state = read_state(tx)
-    if (move := state.current) is None or move.finished_at_ns:
-        return
+def abandon_move(tx: Transaction, move: TaskMove, error: str) -> TaskMove:
+    """Remove the provisional task of an unfinished move, and return the failed move."""
     if (new := tx.get(Task, move.replacement_id or "")) is not None:
         decision = Decision()
         decision.discard_provisional(new, error)
         tx.update(decision.updated[new.id])
-    _finish(tx, state, replace(move, error=error[:ERROR_LIMIT]))
-
-
-def finish_run(tx: Transaction, error: str = "") -> None:
-    """End the requested run. `error` is the reason if it ends early."""
-    state = read_state(tx)
-    tx.update(replace(state, run=replace(state.run, is_active=False, error=error)))
+    return replace(move, finished_at_ns=tx.now_ns, error=error[:ERROR_LIMIT])
 
 
 def is_proven(snapshot: Snapshot, new: Task) -> bool:
@@ -118,7 +81,13 @@ def is_proven(snapshot: Snapshot, new: Task) -> bool:
     return snapshot.now_ns - silent_ns >= ready_at_ns + snapshot.spec.update.monitor_ns
 
 
-def _is_stopping(snapshot: Snapshot, task: Task, move: TaskMove) -> bool:
+def is_stopping(tx: Transaction, move: TaskMove) -> bool:
+    """Return whether the task that a finished move has given up may still be running."""
+    service = tx.get(Service, move.service_id)
+    task = tx.get(Task, (move.replacement_id or "") if move.error else move.task_id)
+    if service is None or task is None:
+        return False
+    snapshot = read_snapshot(tx, service, tx.now_ns)
     deadline_ns = move.finished_at_ns + snapshot.stop_bound_ns(task)
     return snapshot.is_alive(task) and snapshot.now_ns < deadline_ns
 
@@ -135,13 +104,3 @@ def _find_failure(view: View, snapshot: Snapshot, new: Task) -> str:
     if not is_running(new) and snapshot.now_ns >= new.created_at_ns + timeout_ns:
         return f"its replacement was not ready within {format_duration(timeout_ns)}"
     return ""
-
-
-def _finish(tx: Transaction, state: Rebalance, move: TaskMove) -> None:
-    move, run = replace(move, finished_at_ns=tx.now_ns), state.run
-    if run.is_active and move.error:
-        run = replace(run, failed=(*run.failed, move))
-    elif run.is_active:
-        run = replace(run, moved=run.moved + 1)
-    history = (*state.history, move)[-HISTORY_LIMIT:]
-    tx.update(replace(state, run=run, current=move, history=history))

@@ -54,7 +54,7 @@ class Decision:
         )
 
     def discard_provisional(self, task: Task, reason: str) -> None:
-        """Remove a task that rebalancing has started. It stops like any other task of its slot."""
+        """Remove a provisional task. It stops like any other task of its slot."""
         self.set_desired(task.as_regular(), DesiredState.REMOVE, reason)
 
     def mark_lost(self, task: Task, now_ns: int, reason: str) -> None:

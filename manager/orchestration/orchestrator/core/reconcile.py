@@ -94,7 +94,7 @@ CREATED_LIMIT = COMMAND_CHANGES_LIMIT
 def reconcile(snapshot: Snapshot) -> Plan:
     """Compute the next changes for a service.
 
-    Any change takes precedence over rebalancing, and first removes the provisional tasks.
+    Any change takes precedence over the provisional tasks, and first removes them.
     """
     plan = _reconcile(snapshot)
     if snapshot.provisional and not plan.is_empty:

@@ -96,7 +96,7 @@ class Snapshot:
     """Returns snapshots of the other services that share the budget."""
     silent_ns: SilentNs = never_silent
     provisional: Sequence[Task] = ()
-    """The tasks that rebalancing is starting. They are not included in `tasks`."""
+    """The tasks that are about to replace others. They are not included in `tasks`."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid."""
@@ -468,7 +468,7 @@ def read_snapshot(
 
 
 def list_provisional(view: View, service_id: str) -> tuple[Task, ...]:
-    """Return the tasks that rebalancing runs alongside a service's tasks."""
+    """Return the provisional tasks that run alongside a service's tasks."""
     tasks = view.tasks_of_service(service_id, include_extra=True)
     return tuple([task for task in tasks if task.role is TaskRole.PROVISIONAL])
 
