@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.durability import operations
-from tests.durability.cluster import Cluster
+from tests.durability.cluster import STACK, Cluster, DataLossError
 
 OPERATION_COUNT = 30
 
@@ -23,3 +23,11 @@ def test_random_operations_lose_no_commit(cluster: Cluster) -> None:
         cluster.verify()
     client = cluster.client
     cluster.log(f"{client.total} commits; {client.forgotten} were newer than a restored backup")
+
+
+def test_lost_commits_are_detected(cluster: Cluster) -> None:
+    cluster.skep("stack", "rm", "--volumes", "--yes", STACK)
+    cluster.deploy()
+    with pytest.raises(DataLossError, match=r"local lost \d+ .* anonymous lost \d+ ") as error:
+        cluster.verify()
+    cluster.log(str(error.value))
