@@ -26,7 +26,6 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.reboots import InterruptionKind, Reboot
-from skep.explain.drains import jobs_text
 from skep.explain.operations import describe_wait
 from skep.explain.text import format_duration, join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
@@ -35,7 +34,7 @@ from skep.manager.operations.core import claims, rolling
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.reboots.core import checks
 from skep.manager.workloads.nodes.core.nodes import with_availability
-from skep.manager.workloads.resources.core.drains import list_remaining_tasks
+from skep.manager.workloads.resources.core.drains import find_drain_wait, list_remaining_tasks
 
 ERROR_LIMIT = 300
 # A replacement may briefly have no node while other tasks release their resources.
@@ -107,10 +106,10 @@ def _order_reboot(step: Step[Reboot], node: Node) -> None:
     remaining = list_remaining_tasks(tx, node) if node.is_responsive else []
     if not node.reboot.may_stop_tasks and (stuck := _find_unschedulable(tx, remaining)):
         fail(step, f"{stuck.name} cannot run elsewhere: {stuck.status.error}")
-    elif remaining:
+    elif remaining and (wait := find_drain_wait(tx, node)):
         # The orchestrator bounds this wait, unless a disruption budget requires it.
         step.update(unsafe_at_ns=0)
-        step.wait(replace(_find_drain_wait(tx, node, remaining), is_preemptible=True))
+        step.wait(replace(wait, is_preemptible=True))
     elif _is_clear(step, node):
         boot_id = lookup(node.description.attributes, BOOT_ATTRIBUTE) or ""
         tx.update(replace(node, reboot=replace(node.reboot, boot_id=boot_id)))
@@ -215,16 +214,6 @@ def _find_unschedulable(tx: Transaction, remaining: list[Task]) -> Task | None:
             if is_pending and is_old and (service_id, task.slot) in slots:
                 return task
     return None
-
-
-def _find_drain_wait(tx: Transaction, node: Node, remaining: list[Task]) -> OperationWait:
-    for service in (tx.get(Service, task.service_id) for task in remaining if task.is_wanted):
-        if service is not None and service.budget_wait:
-            detail = service.budget_wait
-            return OperationWait(reason=WaitReason.BUDGET, subject=service.name, detail=detail)
-    names, jobs = join_names(sorted({task.name for task in remaining})), jobs_text(node, remaining)
-    reason = WaitReason.RUN if jobs else WaitReason.TASK_EXIT
-    return OperationWait(reason=reason, subject=names, detail=jobs)
 
 
 def _find_recovery_wait(step: Step[Reboot], node: Node) -> OperationWait | None:
