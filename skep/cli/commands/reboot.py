@@ -11,6 +11,7 @@ from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.client.reboots import DEFAULT_TIMEOUT_S
 from skep.domain.rows.operations import Operation
+from skep.explain.operations import display_id
 from skep.explain.text import printable
 
 
@@ -22,7 +23,7 @@ def reboot(options: NodeRebootOptions) -> None:
     async def script(cluster: Cluster) -> None:
         started = await _start(cluster, options)
         if options.detach:
-            print(operation_wait.display_id(started))
+            print(display_id(started))
         else:
             await operation_wait.follow(cluster, started, list_results=_list_rebooted)
 

@@ -13,7 +13,8 @@ from skep.domain.rows.reboots import (
     RebootNodesRequest,
     RebootTarget,
 )
-from skep.explain.text import join_names, short_id
+from skep.explain.operations import display_id
+from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -36,7 +37,7 @@ def select_nodes(view: View, refs: Sequence[str], *, is_all: bool) -> list[Node]
     for other, _ in list_states(view, Reboot):
         raise failed_precondition(
             f"the {other.title} is already in progress; follow it with 'skep operation wait "
-            f"{short_id(other.id)}'"
+            f"{display_id(other)}'"
         )
     for node in nodes:
         if not node.is_responsive:

@@ -11,7 +11,8 @@ from skep.domain.rows.upgrades import (
     UpgradeNodesRequest,
     UpgradeTarget,
 )
-from skep.explain.text import join_names, short_id
+from skep.explain.operations import display_id
+from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import rolling
@@ -43,7 +44,7 @@ def upgrade_nodes(tx: Transaction, request: UpgradeNodesRequest, new_id: NewId) 
             return other
         raise failed_precondition(
             f"the {other.title} is in progress; wait for it, or cancel it with 'skep operation "
-            f"cancel {short_id(other.id)}'"
+            f"cancel {display_id(other)}'"
         )
     if problems := [
         f"{node.name}: {why}" for node in nodes if (why := _find_problem(node, request))
