@@ -9,6 +9,7 @@ import pytest
 from skep.domain.base import NodeId
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DisruptionBudget, FailureAction, UpdatePolicy
@@ -16,6 +17,8 @@ from skep.errors import CallError
 from skep.explain.state import is_failing, status_line
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import Step, create
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.status import service_view
@@ -35,14 +38,16 @@ ORDER = (after("web", "db", Condition.HEALTHY),)
 def hold(stage: Stage, name: str = "data", operation: str = "op", **options: Any) -> None:
     def write(tx: Transaction) -> None:
         volume = find(tx, Volume, name)
-        holds.lock_volume(tx, volume.id, operation, "restored")
+        if tx.get(Operation, operation) is None:
+            create(tx, Operation(id=operation, kind=OperationKind.RESTORE), str)
+        Step(tx, operation, str).claim([claims.on_volume(name)])
         holds.hold_volume(tx, volume.id, operation, **options)
 
     stage.store.commit(write)
 
 
 def finish(stage: Stage, operation: str = "op") -> None:
-    stage.store.commit(lambda tx: holds.finish(tx, operation))
+    stage.store.commit(lambda tx: Step(tx, operation, str).finish())
 
 
 def remaining(stage: Stage) -> set[str]:
@@ -152,7 +157,7 @@ def test_the_lock_excludes_other_operations_and_removal(stage: Stage) -> None:
     hold(stage)
     stage.remove_stack()
     run(stage, 4)
-    with pytest.raises(CallError, match="is being restored"):
+    with pytest.raises(CallError, match="no longer has the lock"):
         hold(stage, operation="second")
     with pytest.raises(CallError, match="is being restored"):
         stage.store.commit(lambda tx: remove_volume(tx, RemoveRequest(request_id="", ref="data")))

@@ -10,6 +10,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.rows.autoscale import AutoscaleStatus
+from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.sleep import SleepStatus
 from skep.errors import Rejected, Retryable
@@ -275,7 +276,7 @@ def test_watcher_makes_way_for_a_volume_operation(shell: Shell, queue: Queue) ->
     queue.expect(0, 0)
     assert watchers(shell)
     [volume] = cluster.all(Volume)
-    cluster.write(lambda tx: holds.lock_volume(tx, volume.id, "backup", "backed up"))
+    cluster.put(volume, lock=VolumeLock(operation_id="backup", activity="backed up"))
     cluster.write(lambda tx: holds.hold_volume(tx, volume.id, "backup"))
     cluster.wait_until(lambda: not watchers(shell), timeout_s=20)
     cluster.write(lambda tx: holds.release(tx, "backup"))

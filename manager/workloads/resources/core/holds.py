@@ -1,8 +1,8 @@
-"""Locks volumes and keeps services stopped for the duration of a backup, restore or move.
+"""Keeps services stopped while an operation works on their volumes.
 
-An operation calls `lock_volume`, then `hold_volume`, waits until `running_tasks` is empty, does its
-work, and calls `finish`. All functions are idempotent, and all state is in `Volume.lock` and
-`Service.holds`, so a new leader can continue at any step.
+An operation claims a volume, which locks it. It then calls `hold_volume`, waits until
+`running_tasks` is empty, does its work, and calls `release`. All functions are idempotent, and all
+state is in `Volume.lock` and `Service.holds`, so a new leader can continue at any step.
 
 The orchestrator stops and restarts the tasks. The scheduler places no task in a held slot or on a
 held volume, whichever request created the task. A hold is independent of a user's stop.
@@ -33,20 +33,6 @@ from skep.manager.workloads.resources.core.volumes import volume_views
 
 Slots = Mapping[ServiceId, tuple[int, ...]]
 """Slot numbers by service. An empty tuple stands for all slots."""
-
-
-def lock_volume(tx: Transaction, volume_id: VolumeId, operation_id: str, activity: str) -> None:
-    """Reserve a volume for an operation. `activity` is a past participle, such as "restored".
-
-    Raises:
-        CallError: The volume does not exist, or another operation has locked it.
-    """
-    volume = find(tx, Volume, volume_id)
-    if volume.lock is not None and volume.lock.operation_id == operation_id:
-        return
-    if reason := locked_reason(volume):
-        raise failed_precondition(f"{reason}; try again when that has finished")
-    tx.update(replace(volume, lock=VolumeLock(operation_id=operation_id, activity=activity)))
 
 
 def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
@@ -225,13 +211,6 @@ def release(
             changed = replace(lock, released_services=released)
         if changed != lock:
             tx.update(replace(volume, lock=changed))
-
-
-def finish(tx: Transaction, operation_id: str) -> None:
-    """Release all services of an operation, and unlock its volumes."""
-    release(tx, operation_id)
-    for volume, _ in _list_locks(tx, operation_id):
-        tx.update(replace(volume, lock=None))
 
 
 def find_users(view: View, volume: Volume, node_id: NodeId | None = None) -> list[Task]:

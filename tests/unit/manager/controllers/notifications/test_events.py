@@ -112,7 +112,7 @@ def test_deliberate_stops_are_not_outages(shell: Shell, inbox: Inbox) -> None:
     held = cluster.service("held")
     cluster.write(lambda tx: holds.hold_services(tx, [held.id], "op", "restoring"))
     expect(shell, inbox, 320)
-    cluster.write(lambda tx: holds.finish(tx, "op"))
+    cluster.write(lambda tx: holds.release(tx, "op"))
     expect(shell, inbox, 20)
 
 
@@ -122,7 +122,7 @@ def test_stuck_operation(shell: Shell, inbox: Inbox, monkeypatch: pytest.MonkeyP
     held = shell.cluster.service("db")
     shell.cluster.write(lambda tx: holds.hold_services(tx, [held.id], "op", "restoring"))
     expect(shell, inbox, 150, "Service db is still stopped: restoring")
-    shell.cluster.write(lambda tx: holds.finish(tx, "op"))
+    shell.cluster.write(lambda tx: holds.release(tx, "op"))
     expect(shell, inbox, 30, "Service db has recovered")
 
 
