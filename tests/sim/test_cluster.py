@@ -183,6 +183,7 @@ STEPS = (
     "repaired-jobs",
     "restart-loop",
     "restores",
+    "stranded-restore",
     "stable-addresses",
     "stacks",
     "notifications",

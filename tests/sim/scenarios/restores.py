@@ -19,7 +19,6 @@ from skep.domain.messages.session import Assignment
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.operations import (
     Operation,
-    OperationPhase,
 )
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.order import Dependency
@@ -38,6 +37,7 @@ from tests.support.restores import NODE_ATTRIBUTES, add_backup
 VOLUME, DB, WEB = "shop_data", "shop_db", "shop_web"
 CURRENT, SAVED, INCOMPLETE = "current", "saved", "incomplete"
 WITHIN_S = 300.0
+POLL_S = 0.01
 # Longer than any outage, and than it takes to detect that a node is down.
 OUTAGE_S, DOWN_S = 28.0, 10.0
 
@@ -114,11 +114,13 @@ class _Nodes:
             directory.generations |= disk.get(VOLUME, directory).generations
 
 
-async def restores(world: World) -> None:
-    """Restore in place with and without a failure, and then recover from a partitioned node.
+async def stranded_restore(world: World) -> None:
+    """Partition a node while its files are replaced. The recovery must cancel that restore."""
+    await restores(world, is_stranded=True)
 
-    The partition may interrupt a third restore, which the recovery must cancel.
-    """
+
+async def restores(world: World, *, is_stranded: bool = False) -> None:
+    """Restore in place with and without a failure, and then recover from a partitioned node."""
     rng, cluster = world.rng("restores"), SimCluster(world)
     nodes = _Nodes(cluster)
     with errors_are_problems(world), mock.patch.object(jobs, "run_job", nodes.run_job):
@@ -139,7 +141,7 @@ async def restores(world: World) -> None:
             if nodes.content[home] != expected:
                 world.problem(f"violation: the data is {nodes.content[home]}, not {expected}")
             await wait_for_services(cluster)
-        stranded = await _start_until_swapped(client) if rng.random() < 0.5 else None
+        stranded = await _start_until_swapped(client) if is_stranded else None
         cluster.isolate(home)
         await asyncio.sleep(DOWN_S)
         for nodes.failing in (BackupAction.SWAP, None):
@@ -147,7 +149,7 @@ async def restores(world: World) -> None:
             restore = await client.restores.recover(DB, plan.choices[0])
             assert await _succeeds(client, restore) == (nodes.failing is None)
         volume = (await client.volumes.get(VOLUME)).volume
-        assert [copy.is_partial for copy in volume.old_copies] == [stranded is not None]
+        assert [copy.is_partial for copy in volume.old_copies] == [is_stranded]
         assert stranded is None or not await _succeeds(client, stranded)
         assert restore.restore is not None
         node_id = restore.restore.node_id
@@ -161,12 +163,13 @@ async def restores(world: World) -> None:
 
 
 async def _start_until_swapped(client: Cluster) -> Operation:
-    """Start a restore, and return once its services are starting with the restored files."""
+    """Start a restore, and return once it is replacing the files."""
     restore = await client.restores.start(VOLUME, backup="files")
-    for _ in range(int(WITHIN_S)):
-        if (await client.operations.get(restore.id)).phase is OperationPhase.STARTING:
+    for _ in range(int(WITHIN_S / POLL_S)):
+        state = (await client.operations.get(restore.id)).restore
+        if state is not None and state.is_swapped:
             return restore
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(POLL_S)
     raise AssertionError("the restore did not replace the files")
 
 
