@@ -62,7 +62,7 @@ def advance(step: Step[Recovery]) -> None:
     problems = () if wait else status.list_problems(step)
     step.update(problems=problems)
     if wait or problems:
-        step.wait(wait or status.wait_for_user(problems))
+        step.wait(wait or status.MISSING_DATA)
     else:
         step.finish()
 

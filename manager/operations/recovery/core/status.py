@@ -31,6 +31,13 @@ from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 LINES_LIMIT = 200
 ERROR_LENGTH_LIMIT = 400
 
+MISSING_DATA = OperationWait(
+    reason=WaitReason.USER,
+    subject="restore data",
+    detail="data is missing; for the details, run 'skep cluster continue-restore'",
+)
+"""The wait of a recovery that has only problems left."""
+
 
 def find_pending_step(step: Step[Recovery]) -> OperationWait | None:
     """Return the step that is in progress, or None if the recovery has done all that it can."""
@@ -78,12 +85,6 @@ def list_problems(step: Step[Recovery]) -> tuple[str, ...]:
     if held := sorted(service.name for service in holds.held_services(view, step.id)):
         problems.append(f"also waiting for that data: {', '.join(held[:LINES_LIMIT])}")
     return tuple(problems[:LINES_LIMIT])
-
-
-def wait_for_user(problems: tuple[str, ...]) -> OperationWait:
-    """Return the wait of a recovery that has only these problems left."""
-    more = "; for more, run 'skep cluster continue-restore'" if len(problems) > 1 else ""
-    return OperationWait(reason=WaitReason.USER, subject="restore data", detail=problems[0] + more)
 
 
 def find_next_image(step: Step[Recovery]) -> str | None:
