@@ -31,6 +31,7 @@ class Evacuation(Struct, frozen=True, kw_only=True):
 
     node_id: NodeId
     ignore_budget: bool = False
+    overwrite: bool = False
 
 
 class MoveVolumesRequest(Struct, frozen=True, kw_only=True):

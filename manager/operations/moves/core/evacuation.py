@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from skep.domain.base import replace
-from skep.domain.rows.moves import Evacuation
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.moves import Evacuation, VolumeMove
 from skep.domain.rows.nodes import Availability, Node
-from skep.domain.rows.operations import OperationPhase
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
-from skep.manager.operations.core.step import Step, list_children
-from skep.manager.operations.moves.core import steps
+from skep.manager.operations.core.step import Step, list_children, list_states
+from skep.manager.operations.moves.core import creation, steps
 from skep.manager.workloads.nodes.core.nodes import with_availability
 from skep.manager.workloads.resources.core.find import find
 
 
 def advance(step: Step[Evacuation]) -> None:
-    """Wait for the moves, and then drain the node. Raises CallError if the node was removed."""
+    """Wait for the moves, move the volumes that have arrived since, and then drain the node.
+
+    Raises:
+        CallError: The node was removed, or a volume that has arrived cannot move.
+    """
     moves = list_children(step.tx, step.id)
     if step.phase is OperationPhase.QUEUED:
         step.enter(OperationPhase.RUNNING)
@@ -24,10 +28,31 @@ def advance(step: Step[Evacuation]) -> None:
         step.wait(claims.wait_for(current, step.operation))
     elif failed := [move for move in moves if move.phase is not OperationPhase.COMPLETED]:
         fail(step, f"the {failed[0].title} did not complete")
+    elif incoming := list_incoming(step.tx, step.state.node_id):
+        step.wait(claims.wait_for(incoming[0], step.operation))
     else:
-        node = find(step.tx, Node, step.state.node_id)
-        drain(step.tx, node, ignore_budget=step.state.ignore_budget)
+        _drain_if_empty(step)
+
+
+def _drain_if_empty(step: Step[Evacuation]) -> None:
+    tx, node = step.tx, find(step.tx, Node, step.state.node_id)
+    excluded = {state.node_id for _, state in list_states(tx, Evacuation)}
+    moves = creation.list_needed_moves(tx, node, step.state)
+    for move in moves:
+        creation.start_move(tx, creation.choose_target(tx, move, excluded), step.new_id, step.id)
+    if not moves:
+        drain(tx, node, ignore_budget=step.state.ignore_budget)
         step.finish()
+
+
+def list_incoming(tx: Transaction, node_id: NodeId) -> list[Operation]:
+    """Return the moves that are bringing volumes to a node.
+
+    A move that is waiting for its claims may be waiting for the evacuation, and fails once the node
+    is drained.
+    """
+    moves = list_states(tx, VolumeMove)
+    return [row for row, move in moves if move.target_id == node_id and row.is_admitted]
 
 
 def fail(step: Step[Evacuation], reason: str) -> None:
