@@ -1,4 +1,4 @@
-"""Compare the downtime of `skep volume move` with `volume backup` followed by `volume restore`.
+"""Compare the downtime of `skep volume move` with `volume export` followed by `volume import`.
 
 The downtime lasts from the old task's stop signal to the new task's first instruction. The other
 side counts only the two commands, without stopping or starting the service. During the move, 1 % of
@@ -46,10 +46,10 @@ def time_move(cluster: LocalCluster, db: StatefulService, names: list[str]) -> f
 
 
 def time_archive(cluster: LocalCluster, db: StatefulService, archive: Path) -> float:
-    """Return the seconds that it takes to back up and restore the stopped service's volume."""
+    """Return the seconds that it takes to export and import the stopped service's volume."""
     cluster.skep("service", "scale", f"{db.name}=0")
     started_at = time.monotonic()
-    for command in ("backup", "restore"):
+    for command in ("export", "import"):
         cluster.skep("volume", command, db.volume, str(archive), within_s=WITHIN_S)
     took_s = time.monotonic() - started_at
     archive.unlink()

@@ -20,6 +20,7 @@ S = TypeVar("S", bound=Struct)
 T = TypeVar("T")
 
 COMMIT_RETRY_S = 0.25
+CLIENT_LOST = "lost the connection to the client, or the leader changed"
 
 
 class Superseded(Exception):
@@ -98,6 +99,10 @@ class Driver(Generic[S]):
     started again after a pause.
     """
     routine: Routine | None = None
+    needs_client: Callable[[Step[S]], bool] = lambda step: False
+    """Returns whether data has yet to flow through the client that started the operation. If that
+    client is gone, `fail` is called, even if the operation does not hold its claims.
+    """
     is_admin_only: bool = True
     """Whether deployers may not cancel it, even in their own stacks."""
     recheck_s: float = 1.0

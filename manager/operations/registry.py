@@ -43,6 +43,10 @@ def load_driver(kind: OperationKind) -> Driver[Any] | None:
             from skep.manager.operations.recovery.driver import RECOVERY
 
             return RECOVERY
+        case OperationKind.EXPORT | OperationKind.IMPORT:
+            from skep.manager.operations.archives import driver as archives
+
+            return archives.EXPORT if kind is OperationKind.EXPORT else archives.IMPORT
     return None
 
 

@@ -10,12 +10,16 @@ from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
+from skep.manager.operations.driver import CLIENT_LOST
 from skep.manager.operations.registry import get_driver
 
 
 def advance(step: Step[Any]) -> None:
     """Grant an unfinished operation's claims if it is its turn, and take its next step."""
     tx, driver = step.tx, get_driver(step.operation.kind)
+    if driver.needs_client(step) and not step.leader.has_client(step.id):
+        driver.fail(step, CLIENT_LOST)
+        return
     if step.operation.priority is OperationPriority.RECOVERY and not step.operation.is_admitted:
         _cancel_stranded(step)
     if not claims.grant(tx, step.operation, preempt=True):

@@ -53,7 +53,7 @@ from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.manager.orchestration.identity.authorizer import Authorizer
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.server.autolock import Autolock, no_identity
-from skep.manager.server.optional import list_optional_children
+from skep.manager.server.optional import list_optional_children, serve_archive
 from skep.manager.server.tables import TableHandler
 from skep.runtime.env import DatagramSocket, Env, Listener, Service, Stream, Transport
 from skep.runtime.supervisor import Child, Supervisor
@@ -120,7 +120,9 @@ class ManagerNode:
         self._audit = AuditLog(env, self.store, self.leader)
         self._authorizer.on_denied = self._audit.record_denial
         self._execs = ExecProxy(env, self.store, self.leader, config.cluster_id, self._audit.record)
-        self._volumes = VolumeOperations(env, self.store, self._execs, self._audit.record)
+        self._volumes = VolumeOperations(
+            env, self.store, self._execs, self._audit.record, serve_archive
+        )
         self.components.delete_volume_files = self._volumes.delete
         self.components.list_optional_children = partial(list_optional_children, self._execs)
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
+from skep.domain.messages.execution import VolumeRequest
 from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service
@@ -15,6 +16,7 @@ from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.reconciler.on_demand import RowFilters, when_row_exists
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.runtime.actor import Actor, Mailbox
+from skep.runtime.env import Stream
 from skep.runtime.supervisor import Child
 
 _Keys = Mailbox[Hashable]
@@ -45,6 +47,13 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
     ]
+
+
+async def serve_archive(execs: ExecProxy, stream: Stream, request: VolumeRequest) -> None:
+    """Export or import a volume. The code for it is imported on first use."""
+    from skep.manager.operations.archives.api import serve
+
+    await serve(execs, stream, request)
 
 
 def _create_relay_selector(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -121,7 +121,7 @@ async def send_all(execution: Execution, chunks: AsyncIterable[bytes] | Iterable
     If the command exits first, this returns without an error. The exit status is reported in the
     command's output.
     """
-    async for data in chunks if isinstance(chunks, AsyncIterable) else _as_async(chunks):
+    async for data in as_async(chunks):
         try:
             await execution.send(data)
         except OutcomeUnknown:
@@ -130,7 +130,12 @@ async def send_all(execution: Execution, chunks: AsyncIterable[bytes] | Iterable
         await execution.end_input()
 
 
-async def _as_async(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
+def as_async(chunks: AsyncIterable[bytes] | Iterable[bytes]) -> AsyncIterable[bytes]:
+    """Return chunks in a form that `async for` accepts."""
+    return chunks if isinstance(chunks, AsyncIterable) else _iterate(chunks)
+
+
+async def _iterate(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
     for data in chunks:
         yield data
 

@@ -11,13 +11,14 @@ from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
+    Callable,
     Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
 
-from skep.client import execution
+from skep.client import archives, execution
 from skep.client.calls import Caller, ResourceClient
 from skep.client.errors import ClientError
 from skep.client.execution import Execution
@@ -43,6 +44,7 @@ from skep.domain.messages.files import (
     SetRegistryRequest,
     VolumeView,
 )
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import EnableStorageRequest, GetStorageRequest, StorageView
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSpec
@@ -381,7 +383,7 @@ class Volumes(ResourceClient):
         Args:
             ref: Name, ID, or unique ID prefix of the volume.
             node: Use the volume's existing files on this node instead.
-            accept_partial: Accept the files that an interrupted restore left behind.
+            accept_partial: Accept the files that an interrupted import or restore left behind.
 
         Returns:
             The updated volume.
@@ -435,53 +437,80 @@ class Volumes(ResourceClient):
         """
         return await self._caller.call("GetStorage", GetStorageRequest(), StorageView)
 
-    async def backup(self, ref: str, *, node: str = "") -> AsyncGenerator[bytes, None]:
-        """Stream a volume's files as a tar archive.
+    async def export(
+        self,
+        ref: str,
+        *,
+        node: str = "",
+        files: bool = False,
+        progress: Callable[[Operation], object] | None = None,
+    ) -> AsyncGenerator[bytes, None]:
+        """Stream a volume's files as a tar archive or, if its service has a dump command, a dump.
+
+        The service's `x-backup` applies as it does to a backup. Closing the generator early fails
+        the operation. After the last chunk, the operation still restarts the service and runs its
+        `after` command; pass its ID to `operations.wait` to learn the outcome.
 
         Args:
             ref: Name, ID, or unique ID prefix of the volume.
             node: The node to read from. Required if several nodes have separate copies.
+            files: Export the files even if there is a dump command. This needs no running task.
+            progress: Called with the operation when it was created, and when its phase changes.
+                `backup.export.is_dump` says what it exports.
 
         Yields:
-            Consecutive chunks of the archive. It is complete only if no error is raised.
+            Consecutive chunks of the file. It is complete only if no error is raised.
 
         Raises:
             NotFound: The volume or the node does not exist.
             FailedPrecondition: No ready node has the files, `node` is required, or the volume is a
                 bind mount or is partially restored.
+            OperationFailed: The export has failed or was canceled.
             OutcomeUnknown: The connection was lost.
 
         Example:
             with open("data.tar", "wb") as file:
-                async for chunk in cluster.volumes.backup("shop_data"):
+                async for chunk in cluster.volumes.export("shop_data", files=True):
                     file.write(chunk)
         """
-        async with self._operation(ref, VolumeAction.BACKUP, node) as operation:
-            while (output := await operation.receive()) is not None:
-                yield output.data
+        request = VolumeRequest(volume=ref, action=VolumeAction.EXPORT, node=node, files=files)
+        transfer = archives.Transfer(self._caller, request, progress)
+        async with contextlib.aclosing(transfer.download()) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
-    async def restore(
-        self, ref: str, archive: AsyncIterable[bytes] | Iterable[bytes], *, node: str = ""
-    ) -> None:
-        """Replace a volume's files with the contents of a tar archive.
+    async def import_(
+        self,
+        ref: str,
+        data: AsyncIterable[bytes] | Iterable[bytes],
+        *,
+        node: str = "",
+        progress: Callable[[Operation], object] | None = None,
+    ) -> Operation:
+        """Replace a volume's data with a tar archive or an exported dump, and wait for the result.
 
-        Nothing changes until the entire archive has been received. If the volume was lost with a
-        node, it is restored on another node, and the waiting slots move there.
+        Files are replaced only when the entire archive has been received. A dump is loaded as in a
+        restore: the volume's services are stopped, and get their previous data back if it fails.
+        If the volume was lost with a node, the data goes to another node, and the waiting slots
+        move there.
 
         Args:
             ref: Name, ID, or unique ID prefix of the volume.
-            archive: Consecutive chunks of the archive.
-            node: The node to restore on. Required if several nodes have separate copies.
+            data: Consecutive chunks of the file.
+            node: The node to import on. Required if several nodes have separate copies.
+            progress: Called with the operation when it was created, and when its phase changes.
+
+        Returns:
+            The completed operation.
 
         Raises:
             NotFound: The volume or the node does not exist.
             FailedPrecondition: The volume is in use or is a bind mount, no suitable node is ready,
-                `node` is required, or the archive is invalid.
-            OutcomeUnknown: The restore was interrupted. Run it again.
+                `node` is required, or no service can load the dump.
+            OperationFailed: The file is invalid, or the import was interrupted or canceled.
         """
-        async with self._operation(ref, VolumeAction.RESTORE, node) as operation:
-            await execution.send_all(operation, archive)
-            await _read_output(operation)
+        request = VolumeRequest(volume=ref, action=VolumeAction.IMPORT, node=node)
+        return await archives.Transfer(self._caller, request, progress).upload(data)
 
     async def measure(self, ref: str, *, node: str = "") -> int:
         """Measure a volume's disk usage.

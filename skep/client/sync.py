@@ -419,8 +419,8 @@ class Volumes(Blocking[files.Volumes]):
     remove = blocking(files.Volumes.remove)
     enable_shared = blocking(files.Volumes.enable_shared)
     shared = blocking(files.Volumes.shared)
-    backup = iterating(files.Volumes.backup)
-    restore = blocking(files.Volumes.restore)
+    export = iterating(files.Volumes.export)
+    import_ = blocking(files.Volumes.import_, callback="progress")
     measure = blocking(files.Volumes.measure)
     renew = blocking(files.Volumes.renew)
 

@@ -36,7 +36,7 @@ _ID_LIMIT = 2**31
 _ARRAY_32 = b"\xdd"
 _REMEDY = (
     "mount only the files that are needed, build them into the image, or use a named volume and "
-    "fill it with 'skep cp' or 'skep volume restore'"
+    "fill it with 'skep cp' or 'skep volume import'"
 )
 
 

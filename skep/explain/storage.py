@@ -176,8 +176,8 @@ def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
     """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
         f"warning: {volume.name} was lost with {node_name}; tasks that mount it remain pending "
-        f"until you run 'skep volume restore {volume.name}' with "
-        f"{'' if volume.is_bind else 'FILE, '}--existing or --empty"
+        f"until you run 'skep volume recover {volume.name}' with --existing or --empty"
+        + ("" if volume.is_bind else f", or 'skep volume import {volume.name} FILE'")
         for volume in volumes
         if any(place.node_name == node_name for place in volume.lost)
     ]

@@ -157,10 +157,10 @@ def test_recovery_survives_the_client_and_the_leader(lost: LostCluster, new: Loc
     incomplete = new.run("cluster", "continue-restore", within_s=WITHIN_S)
     assert incomplete.returncode == 1, incomplete.stderr
     assert incomplete.stderr.count("was not restored") == 1, incomplete.stderr
-    assert "skep volume restore shop_scratch --empty" in incomplete.stderr
+    assert "skep volume recover shop_scratch --empty" in incomplete.stderr
     eventually(lambda: new.running("shop_web"), WITHIN_S)
     assert not new.running("shop_scratch") + new.running("shop_reports")
-    new.skep("volume", "restore", "shop_scratch", "--empty")
+    new.skep("volume", "recover", "shop_scratch", "--empty")
     assert "has been restored" in new.skep("cluster", "continue-restore", within_s=WITHIN_S)
 
     check_data(lost, new)

@@ -74,7 +74,7 @@ class Shop:
 
     def fail(self, *flags: str) -> str:
         result = self.cluster.run("backup", "run", self.volume, *flags, within_s=WITHIN_S)
-        assert result.returncode == 1, result
+        assert result.returncode == 5, result
         return result.stderr
 
     @property

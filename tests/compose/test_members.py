@@ -60,11 +60,11 @@ def test_members_have_separate_names_nodes_and_volumes(cluster: Cluster) -> None
         shell(project, f"trio_db.{slot}", "touch /data/leads")
         wait_for_leader(project, "trio_db", slot)
 
-    project.skep("volume", "backup", "trio_data-3", "3.tar")
+    project.skep("volume", "export", "trio_data-3", "3.tar")
     assert shell(project, "trio_db.3", "cat /data/dumped-by") == "db-3"
     assert "leads" in project.skep("run", "trio_db", "--", "ls", "/data")
     project.skep("service", "scale", "trio_db=2")
-    project.skep("volume", "restore", "trio_data-3", "3.tar")
+    project.skep("volume", "import", "trio_data-3", "3.tar")
     project.skep("volume", "rm", "--force", "trio_data-3")
 
     project.skep("stack", "rm", "trio")

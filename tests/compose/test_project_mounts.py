@@ -119,10 +119,10 @@ services:
     (name,) = (
         row["name"] for row in project.rows("volume", "ls") if "later_app-ini" in row["name"]
     )
-    project.skep("volume", "backup", name, "backup.tar")
+    project.skep("volume", "export", name, "backup.tar")
     shell(project, "later_app", "echo lost >/app.ini")
     project.skep("service", "scale", "later_app=0")
-    project.skep("volume", "restore", name, "backup.tar")
+    project.skep("volume", "import", name, "backup.tar")
     project.skep("service", "scale", "later_app=1")
     assert shell(project, "later_app", "echo c >>/app.ini; cat /app.ini").split() == ["a", "b", "c"]
     project.skep("stack", "rm", "--volumes", "--force", "later")

@@ -181,7 +181,7 @@ def restore_cluster(cluster: Cluster, random: Random) -> None:
             _restore(cluster, database, destroyed, backup)
         else:
             node = () if database.is_shared else ("--node", survivor.name)
-            cluster.skep("volume", "restore", _find_volume(cluster, database), "--existing", *node)
+            cluster.skep("volume", "recover", _find_volume(cluster, database), "--existing", *node)
 
 
 OPERATIONS: tuple[Operation, ...] = (
@@ -239,7 +239,7 @@ def _back_up(cluster: Cluster, databases: Sequence[Database]) -> Backup:
         if database is BIND:
             machines[database].execute("tar", "-C", HOST_PATH, "-cf", file, ".")
         else:
-            cluster.skep("volume", "backup", "--overwrite", _find_volume(cluster, database), file)
+            cluster.skep("volume", "export", "--overwrite", _find_volume(cluster, database), file)
     backup = {database: cluster.client.acknowledged(database.name) for database in databases}
     _scale(cluster, databases, 1)
     cluster.verify()
@@ -252,9 +252,9 @@ def _restore(cluster: Cluster, database: Database, machine: Machine, backup: Bac
     file = str(cluster.directory / f"{database.name}.tar")
     if database is BIND:
         machine.execute("tar", "-C", HOST_PATH, "-xf", file)
-        cluster.skep("volume", "restore", HOST_PATH, "--existing", "--node", machine.name)
+        cluster.skep("volume", "recover", HOST_PATH, "--existing", "--node", machine.name)
     else:
-        cluster.skep("volume", "restore", _find_volume(cluster, database), file)
+        cluster.skep("volume", "import", _find_volume(cluster, database), file)
 
 
 def _expect_waiting(cluster: Cluster, databases: Sequence[Database]) -> None:
@@ -266,7 +266,7 @@ def _expect_waiting(cluster: Cluster, databases: Sequence[Database]) -> None:
                 raise DataLossError(f"{database.name} started before its data was restored")
         tasks = [str(task) for task in cluster.query("ps")]
         return all(
-            any(cluster.service(database) in task and "volume restore" in task for task in tasks)
+            any(cluster.service(database) in task and "volume recover" in task for task in tasks)
             for database in databases
         )
 

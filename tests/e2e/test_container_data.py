@@ -236,7 +236,7 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
     rejection = "volume own_host exists on this node with"
     assert rejection in as_anna("exec", "own_agent.1", "--", "touch", "/data/marker").stderr
     archive = site.directory / "own.tar"
-    assert rejection in as_anna("volume", "backup", "own_host", str(archive)).stderr
+    assert rejection in as_anna("volume", "export", "own_host", str(archive)).stderr
     admins = site.cluster.sdk.services.get("own_agent").service.spec
 
     def with_run(**fields: object) -> ServiceSpec:
@@ -278,11 +278,11 @@ def test_lost_volume_is_restored_only_from_existing_data(site: Site) -> None:
     site.inside("bank_db.1", "echo money >/data/file")
     volume, home = site.skep("volume", "ls", "-q").strip(), site.node_of("bank_db")
     [other_node], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
-    site.skep("volume", "backup", volume, archive)
+    site.skep("volume", "export", volume, archive)
     site.skep("node", "rm", "--force", home)
-    rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other_node)
+    rejected = site.cluster.run("volume", "recover", volume, "--existing", "--node", other_node)
     assert (rejected.returncode, "no data on this node" in rejected.stderr) == (5, True)
     assert site.cluster.running("bank_db") == []
-    site.skep("volume", "restore", volume, archive)
+    site.skep("volume", "import", volume, archive)
     site.skep("service", "wait", "bank_db")
     assert site.inside("bank_db.1", "cat /data/file") == "money\n"

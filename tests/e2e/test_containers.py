@@ -295,12 +295,12 @@ def test_database_on_removed_node_waits_for_volume_restore(shop: Shop) -> None:
     create = ("service", "create", "--name", "db", "--stop-grace-period", "0s", *mounts)
     skep(*create, BUSYBOX, "--", "sleep", "10000", within_s=WITHIN_S)
     shop.inside("db.1", "echo precious >/base/rows")
-    skep("volume", "backup", "base", file)
+    skep("volume", "export", "base", file)
     shop.inside("db.1", "echo newer >/base/rows")
     [row] = shop.cluster.running("db")
     skep("node", "rm", "--force", row["node"], within_s=WITHIN_S)
 
-    advice = re.findall("'skep (volume restore [^']+)'", skep("service", "why", "db"))
+    advice = re.findall("'skep (volume (?:import|recover) [^']+)'", skep("service", "why", "db"))
     restore_base, *_, reset_logs = advice
     skep(*reset_logs.split())
     skep(*restore_base.replace("base.tar", file).split())

@@ -67,7 +67,7 @@ USER = Scene(
         """,
         "skep network why *": "skep service create --name hello nginx:1.27",
         "skep image push *": "docker tag nginx:1.27 shop-web:latest",
-        "skep volume backup *": """
+        "skep volume export *": """
             skep service create --name files --mount source=media,target=/media nginx:1.27
         """,
         "skep volume rm data": "skep volume create data",

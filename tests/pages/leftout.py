@@ -44,7 +44,7 @@ LEFT_OUT = {
     ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
     (
         "backups.md",
-        "skep volume restore shop_data shop_data.tar",
+        "skep volume import shop_data shop_data.tar",
     ): "an alternative to the preceding commands, with the same result",
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",

@@ -187,7 +187,7 @@ ONE_MACHINE = {
         before={
             "skep node rm --force w1": """
                 skep exec -i shop_db.1 -- psql -U postgres -c 'CREATE TABLE sold (what text)'
-                skep volume backup shop_data shop_data.tar
+                skep volume export shop_data shop_data.tar
                 LOST=$(skep service ps shop_db --format '{{.Node}}' | head -n 1)
                 skep local kill $LOST
             """,
@@ -216,7 +216,7 @@ ONE_MACHINE = {
             "store-Wed.tar": "store-$(date +%a).tar",
         },
         before={
-            "skep volume backup *": """
+            "skep volume export *": """
                 skep exec -i store_db.1 -- psql -U postgres -c 'CREATE TABLE sold (what text)'
             """,
             "tar *": "skep exec -i store_db.1 -- psql -U postgres -c 'DROP TABLE sold'",

@@ -69,8 +69,8 @@ _WITH_TRAILER = (
 # its absolute path. The staging directory has a mode that no archive uses: if the mode is unchanged
 # at the end, the archive had no entry for the root, and the volume keeps its owner and mode.
 _SCRIPTS = {
-    VolumeAction.BACKUP: f"exec {_TAR} --sparse --create --file=- {_WITH_TRAILER}",
-    VolumeAction.RESTORE: f"""
+    VolumeAction.EXPORT: f"exec {_TAR} --sparse --create --file=- {_WITH_TRAILER}",
+    VolumeAction.IMPORT: f"""
 set -e
 fail() {{ echo "$1" >&2; exit 2; }}
 volume=$(pwd -P)
@@ -314,7 +314,7 @@ class VolumeProcess:
 
     async def end_input(self) -> None:
         assert self._streams.stdin is not None
-        if self._job.action is VolumeAction.RESTORE and not self._archive.why_incomplete():
+        if self._job.action is VolumeAction.IMPORT and not self._archive.why_incomplete():
             self._is_committed = True
             entry = tarfile.TarInfo(_COMMIT)
             entry.mtime = 1  # tar warns about an mtime of 0.
@@ -330,7 +330,7 @@ class VolumeProcess:
         errors = await asyncio.shield(self._errors)
         await self._exited.wait()
         code = self._exit_code
-        if code == 0 or (code == TAR_FILE_CHANGED and self._job.action is VolumeAction.BACKUP):
+        if code == 0 or (code == TAR_FILE_CHANGED and self._job.action is VolumeAction.EXPORT):
             return ExecOutput(exit_code=code)
         # Use the first line: tar's last line only refers to previous errors.
         reasons = errors.strip().splitlines()[:1] or [f"exit code {code}"]
@@ -343,7 +343,7 @@ class VolumeProcess:
     async def close(self) -> None:
         # A restore exits when its input is closed, after it cleans up or finishes replacing the
         # files.
-        if not self._exited.is_set() and self._job.action is not VolumeAction.RESTORE:
+        if not self._exited.is_set() and self._job.action is not VolumeAction.IMPORT:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._running.pid, signal.SIGKILL)
         self._streams.close()

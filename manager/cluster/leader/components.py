@@ -21,7 +21,6 @@ from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.database.raft.core.members import NO_MEMBERS, Members
 from skep.manager.database.raft.core.model import Leadership
 from skep.manager.database.reconciler.loop import Reconciler, key_queue
-from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -31,7 +30,6 @@ from skep.manager.orchestration.mesh import list_manager_addresses
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.storage.actor import StorageReconciler
-from skep.manager.orchestration.volumes.restores import unlock_all
 from skep.manager.workloads.images.actor import ImageReplicator
 from skep.manager.workloads.stacks.preview_reaper import DeleteFiles, PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
@@ -168,7 +166,7 @@ class LeaderComponents(Actor[Leadership]):
         term = leadership.term
         log.info("leadership term=%d won", term)
         try:
-            await self._store.update(self._take_over, term=term)
+            await self._store.update(lambda tx: bootstrap_cluster(tx, self._config), term=term)
         except (Retryable, OutcomeUnknown) as error:
             log.warning("leadership term=%d components not started yet why=%s", term, error)
             await self.env.clock.sleep(RETRY_S)
@@ -207,10 +205,6 @@ class LeaderComponents(Actor[Leadership]):
         children += self.list_optional_children(term)
         self._supervisor = Supervisor(self.env, "leader", tuple(children), self._on_escalate)
         self._supervisor.start()
-
-    def _take_over(self, tx: Transaction) -> None:
-        bootstrap_cluster(tx, self._config)
-        unlock_all(tx)
 
     def _suspicious_nodes(self) -> frozenset[NodeId]:
         dispatcher = self.client.dispatcher

@@ -35,6 +35,7 @@ from skep.errors import (
     invalid_field,
 )
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.cluster.nodeproxy.client_link import ClientLink
 from skep.manager.cluster.nodeproxy.usage import SessionUsage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.handshake import receive_handshake
@@ -88,6 +89,8 @@ class ExecProxy:
     leader: LeaderClient
     cluster_id: ClusterId
     note: RecordCall = discard
+    clients: dict[str, ClientLink] = field(default_factory=dict)
+    """The clients through which operations transfer data, by operation ID."""
     _streams: dict[str, _PendingStream] = field(default_factory=dict)
     _exec_limiter: ConcurrencyLimiter = field(
         default_factory=lambda: ConcurrencyLimiter("exec sessions", EXECS_LIMIT)

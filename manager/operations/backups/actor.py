@@ -137,7 +137,7 @@ class BackupScheduler(Reconciler):
             and bool(series.garbage)
             and self._cleanup_retry_at.get(series_id, 0.0) <= self.env.now()
             and not (queue.list_runs(tx, series_id) or why_cleanup_waits(tx, series_id))
-            and queue.is_turn(tx, queue.build_run(series))
+            and queue.find_wait(tx, queue.build_run(series)) is None
         )
         if can_start != series.is_cleaning:
             tx.update(replace(series, is_cleaning=can_start))

@@ -23,18 +23,16 @@ from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import catalog, queue, runs
-from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
+from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
 from skep.manager.operations.backups.core.settings import get_settings
-from skep.manager.operations.backups.core.sources import list_foreign_tasks
+from skep.manager.operations.backups.core.sources import check_copy
 from skep.manager.operations.backups.core.stores import why_unavailable
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.permissions import (
-    check_rows,
-    check_volume,
     limited_user,
 )
 from skep.manager.workloads.resources.core.find import find
@@ -99,7 +97,7 @@ def run_backup(
         for copy, series_id in sync_volume(tx, volume.name, new_id, unscheduled=True):
             if request.ref == volume.name or not copy.exclusion:
                 if user is not None:
-                    _check_copy(tx, user, copy)
+                    check_copy(tx, user, copy)
                 series_ids.append(series_id)
     is_cluster = not request.ref or (request.ref == CLUSTER_SERIES and not series_ids)
     if user is None and get_settings(tx).policy is not None and (is_cluster or series_ids):
@@ -129,13 +127,6 @@ def _request(
         step.write(author=author_of(tx))
     step.update(requested_at_ns=tx.now_ns, check=request.check or step.state.check)
     return step.operation
-
-
-def _check_copy(view: View, user: User, copy: VolumeCopy) -> None:
-    """Deny a backup that would stop a service, or run its commands, outside the user's stacks."""
-    check_volume(view, user, copy.volume)
-    stopped = list_foreign_tasks(view, copy) if copy.spec.stop else ()
-    check_rows(view, user, (copy.service, *stopped))
 
 
 def _select_volumes(view: View, ref: str, user: User | None) -> list[Volume]:

@@ -59,7 +59,9 @@ class VolumeCapture:
             await self.wait_for(partial(self._check_stopped, copy, node_id), STOP_LIMIT_S)
         await self.job.commit(lambda step: step.enter(OperationPhase.COPYING))
 
-    async def read(self, copy: VolumeCopy, node_id: NodeId, work: Coroutine[Any, Any, T]) -> T:
+    async def read(
+        self, copy: VolumeCopy | None, node_id: NodeId, work: Coroutine[Any, Any, T]
+    ) -> T:
         """Await `work`, unless the node or the service goes away first."""
         return await self.context.supervise(work, partial(self._why_abort, copy, node_id))
 
@@ -111,7 +113,9 @@ class VolumeCapture:
         if tasks := holds.running_tasks(self.context.view, self.job.operation.id):
             raise NotReady(f"{tasks[0].name} has not stopped", WaitReason.TASK_EXIT, tasks[0].name)
 
-    def _why_abort(self, copy: VolumeCopy, node_id: NodeId) -> str:
+    def _why_abort(self, copy: VolumeCopy | None, node_id: NodeId) -> str:
+        if copy is None:
+            return self._why_down(node_id)
         service = self.context.view.get(Service, copy.service.id)
         if service is None:
             return f"service {copy.service.name} was removed"

@@ -41,6 +41,8 @@ class LeaderFacts(NamedTuple):
     """The Skep version that each manager has last reported, by node ID."""
     is_connected: Callable[[NodeId], bool] = lambda node_id: True
     """Returns whether a node has a session with this leader."""
+    has_client: Callable[[str], bool] = lambda operation_id: True
+    """Returns whether the stream that started an operation is still open on this leader."""
 
 
 @dataclass(frozen=True)

@@ -48,7 +48,7 @@ async def run_current_job(execs: ExecProxy, operation: Operation, restore: Resto
     try:
         if operation.phase is OperationPhase.CHECKING:
             return await _run_check(execs, restore)
-        job = _build_job(execs.store.tables, operation, restore)
+        job = build_job(execs.store.tables, operation, restore)
         result = await run_job(execs, restore.node_id, job)
     except CallError as error:
         return JobResult(
@@ -60,7 +60,8 @@ async def run_current_job(execs: ExecProxy, operation: Operation, restore: Resto
     return JobResult(warning=path and f"the node's earlier files were moved to {path}")
 
 
-def _build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
+def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
+    """Return the node's job for the current phase and part. Raises CallError if it is gone."""
     part, action = restore.parts[restore.part_index], _ACTIONS[operation.phase]
     volume = get_volume(view, part)
     is_new_copy = restore.target in (RestoreTarget.LOST, RestoreTarget.NEW)
@@ -74,7 +75,9 @@ def _build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         is_confined=is_limited(act_for(Transaction(view, 0), operation.author)),
         keep_previous=is_new_copy or bool(restore.unconfirmed),
     )
-    if action is (BackupAction.LOAD_DUMP if part.is_dump else BackupAction.STAGE):
+    if part.backup_id and action is (
+        BackupAction.LOAD_DUMP if part.is_dump else BackupAction.STAGE
+    ):
         backup = find(view, Backup, part.backup_id)
         repository = repository_for_worker(view, backup.repository)
         job = replace(job, repository=repository, snapshot_id=backup.snapshot_id)

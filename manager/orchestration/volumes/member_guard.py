@@ -296,8 +296,8 @@ class DataGuard:
             if data.volume is None or new.mount.driver != SHARED:
                 return f"move it to {first} while the service is removed"
             return (
-                f"run 'skep service rm {spec.name}' if it exists, 'skep volume backup {name} "
-                f"data.tar', {driver}, 'skep volume restore {first} data.tar' and 'skep volume rm "
+                f"run 'skep service rm {spec.name}' if it exists, 'skep volume export {name} "
+                f"data.tar', {driver}, 'skep volume import {first} data.tar' and 'skep volume rm "
                 f"{name}', and deploy again"
             )
         advice = f"set 'name: \"{name}\"' on the top-level volume that is mounted at {target}"

@@ -140,7 +140,7 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
     for volume in volumes:
         if not volume.lost:
             continue
-        command = f"skep volume restore {shlex.quote(volume.name)}"
+        command = f"skep volume recover {shlex.quote(volume.name)}"
         nodes = sorted({place.node_name for place in volume.lost} - {""})
         where = f"was on {', '.join(nodes)}" if nodes else "is shared"
         services = sorted({place.service_name for place in volume.lost} - {""})
@@ -150,7 +150,7 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
             "will not start until you run one of:"
         )
         if not volume.is_bind:
-            print(f"    {command} FILE.tar")
+            print(f"    skep volume import {shlex.quote(volume.name)} FILE")
         print(f"    {command} --existing{f' --node {nodes[0]}' if nodes else ''}")
         print(f"    {command} --empty")
 

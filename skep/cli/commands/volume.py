@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import sys
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from typing import Any, BinaryIO
+from collections.abc import Mapping
+from typing import Any
 
 from skep import client
 from skep.cli.cluster import deletion, session
@@ -14,31 +11,24 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
     StorageEnableOptions,
     StorageStatusOptions,
-    VolumeBackupOptions,
     VolumeCreateOptions,
     VolumeInspectOptions,
     VolumeListOptions,
+    VolumeRecoverOptions,
     VolumeRemoveOptions,
-    VolumeRestoreOptions,
 )
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.domain.base import lookup
-from skep.domain.members import find_slot_in_name
-from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.files import VolumeView
-from skep.domain.rows.objects import Revision, Task, Volume
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.pool import StorageView
-from skep.domain.spec.service import ServiceSpec
-from skep.domain.spec.storage import BACKUP_LABEL, LOCAL, SHARED
+from skep.domain.spec.storage import LOCAL, SHARED
 from skep.explain.text import megabytes
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
 from skep.listing.objects import labels_text, to_json_value
 
-STDIO = "-"
-READ_BYTES = 256 * 1024
 SHARED_TRUST = (
     "note: root on any node can read, modify and delete all shared volumes, and can take over "
     "nodes that run an unconfined GlusterFS; see docs/storage.md"
@@ -121,8 +111,8 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
 
 
 def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
-    if volume.restore_id or volume.lock:
-        return f"being {volume.lock.activity if volume.lock else 'restored'}"
+    if volume.lock:
+        return f"being {volume.lock.activity}"
     nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
     states = [f"partly restored on {nodes}"] if nodes else []
     for copy in volume.old_copies:
@@ -178,38 +168,16 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
         await deletion.remove_volume(cluster, view.volume, timeout_s)
 
 
-# ------------------------------------------------------------------------------------- backups
-
-
-def backup(options: VolumeBackupOptions) -> None:
-    """Save a volume's files as a tar archive."""
-    from skep.cli.commands.cluster_backup import open_atomic
-
-    if options.file != STDIO and os.path.lexists(options.file) and not options.overwrite:
+def recover(options: VolumeRecoverOptions) -> None:
+    """Resume using a lost or partly restored volume without a backup."""
+    if options.empty == options.existing:
         raise Failure(
-            f"{options.file} already exists; choose another file or use --overwrite", Exit.REFUSED
-        )
-
-    async def script(cluster: Cluster) -> None:
-        view = await cluster.volumes.get(options.name)
-        async with _backup_hooks(cluster, view, options.node or ""):
-            with open_atomic(options.file) as file:
-                async for data in cluster.volumes.backup(view.volume.id, node=options.node or ""):
-                    file.write(data)
-
-    session.run(options, script)
-
-
-def restore(options: VolumeRestoreOptions) -> None:
-    """Restore a volume from a tar archive, or resume using it without a backup."""
-    if sum(map(bool, (options.file, options.empty, options.existing))) != 1:
-        raise Failure(
-            "specify exactly one of FILE, --empty (start without data) or --existing (keep the "
-            "files on the node)",
+            "specify either --empty (start without data) or --existing (keep the files on the "
+            "node); to use a backup, run 'skep service recover' or 'skep volume import'",
             Exit.USAGE,
         )
 
-    async def without_backup(cluster: Cluster) -> None:
+    async def script(cluster: Cluster) -> None:
         volume = (await cluster.volumes.get(options.name)).volume
         if (
             options.existing
@@ -234,119 +202,17 @@ def restore(options: VolumeRestoreOptions) -> None:
         view = await cluster.volumes.renew(
             options.name, node=options.node or "", accept_partial=accept_partial
         )
-        _note_lost(view)
+        note_lost(view)
 
-    async def from_backup(cluster: Cluster, parts: Iterable[bytes]) -> None:
-        await cluster.volumes.restore(options.name, parts, node=options.node or "")
-        _note_lost(await cluster.volumes.get(options.name))
-
-    if not options.file:
-        session.run(options, without_backup)
-        return
-    try:
-        with _open_input(options.file) as file:
-            parts = iter(lambda: file.read(READ_BYTES), b"")
-            session.run(options, lambda cluster: from_backup(cluster, parts))
-    except OSError as error:
-        raise Failure(f"{options.file}: {error.strerror}", Exit.USAGE) from None
+    session.run(options, script)
 
 
-def _note_lost(view: VolumeView) -> None:
+def note_lost(view: VolumeView) -> None:
+    """Name the slots that still wait for a lost copy of a volume."""
     for place in view.volume.lost:
         output.note(
             f"{place.service_name}.{place.slot} is still waiting for its copy of "
-            f"{view.volume.name} from {place.node_name}; restore that copy too"
-        )
-
-
-@contextlib.contextmanager
-def _open_input(path: str) -> Iterator[BinaryIO]:
-    if path == STDIO:
-        yield sys.stdin.buffer
-    else:
-        with open(path, "rb") as file:
-            yield file
-
-
-@contextlib.asynccontextmanager
-async def _backup_hooks(cluster: Cluster, view: VolumeView, node: str) -> AsyncIterator[None]:
-    """Run the backup hooks of the services that use a volume.
-
-    Each service's `before` command runs in one of its tasks on entry. Its `after` command runs on
-    exit, even after an error.
-    """
-    pending_after: list[tuple[Task, ExecSpec]] = []
-    node_id = (await cluster.nodes.get(node)).id if node and view.volume.locations else ""
-    try:
-        for name in view.services:
-            if (selected := await _choose_task(cluster, name, view.volume, node_id)) is None:
-                continue
-            task, revision = selected
-            if after := _read_command(revision, "after"):
-                pending_after.append((task, after))
-            if before := _read_command(revision, "before"):
-                await _run(cluster, task, before)
-        yield
-    finally:
-        for task, command in reversed(pending_after):
-            await _run(cluster, task, command)
-
-
-def _has_files(task: Task, spec: ServiceSpec, volume: Volume, node_id: str) -> bool:
-    """Return whether a task mounts the copy of a volume that is being backed up."""
-    slots = {find_slot_in_name(mount.source, volume.name) for mount in spec.task.run.mounts}
-    is_in_slot = slots <= {None} or task.slot in slots
-    return is_in_slot and node_id in ("", task.node_id)
-
-
-async def _choose_task(
-    cluster: Cluster, name: str, volume: Volume, node_id: str
-) -> tuple[Task, Revision] | None:
-    """Return a service's latest running task that has the files, and its latest revision.
-
-    Backup commands are taken from that revision rather than from the current spec. Otherwise, a
-    deployer could run commands in an outdated task that still has admin-granted privileges.
-    """
-    service = (await cluster.services.get(name)).service
-    revisions = await cluster.services.history(service.id)
-    if not any(_has_commands(revision) for revision in revisions):
-        return None
-    tasks = await cluster.tasks.list(service=service.id)
-    running = {
-        task.revision: task
-        for task in tasks[::-1]
-        if task.status.is_up and _has_files(task, service.spec, volume, node_id)
-    }
-    for revision in revisions:
-        if task := running.get(revision.task_revision or revision.number):
-            if _has_commands(revisions[0]) and not _has_commands(revision):
-                raise Failure(
-                    f"{name} has x-backup commands, but no running task uses a revision that "
-                    "defines them; wait for its update to finish, or roll it back",
-                    Exit.REFUSED,
-                )
-            return task, revision
-    return None
-
-
-def _has_commands(revision: Revision) -> bool:
-    return any(_read_command(revision, when) for when in ("before", "after"))
-
-
-def _read_command(revision: Revision, when: str) -> ExecSpec | None:
-    command = lookup(revision.spec.labels, BACKUP_LABEL + when)
-    argv = ("/bin/sh", "-c", command or "")
-    return ExecSpec(argv=argv, is_confined=revision.is_confined) if command else None
-
-
-async def _run(cluster: Cluster, task: Task, command: ExecSpec) -> None:
-    result = await cluster.tasks.exec(task.id, command)
-    if result.exit_code:
-        errors = result.stderr.decode(errors="replace").strip().splitlines()[-1:]
-        detail = f": {errors[0]}" if errors else ""
-        raise Failure(
-            f"'{command.argv[-1]}' failed in {task.name} with exit code {result.exit_code}{detail}",
-            Exit.REFUSED,
+            f"{view.volume.name} from {place.node_name}; recover that copy too"
         )
 
 

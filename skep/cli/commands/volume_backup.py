@@ -17,7 +17,7 @@ from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.backups import BackupPolicy
 from skep.explain.backup_status import describe_backup, describe_series, list_warnings
-from skep.explain.operations import describe_failure
+from skep.explain.operations import describe_failure, display_id
 from skep.explain.text import (
     ago,
     data_size,
@@ -108,7 +108,7 @@ async def run(cluster: Cluster, options: BackupRunOptions) -> None:
     operations = await cluster.backups.start(options.name, check=options.check)
     output.note(f"started {pluralize(len(operations), 'backup')}")
     if options.detach:
-        print("\n".join(map(operation_wait.display_id, operations)))
+        print("\n".join(map(display_id, operations)))
         return
     failures = []
     for operation in operations:

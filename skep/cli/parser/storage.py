@@ -226,20 +226,28 @@ class VolumeMoveOptions(ClusterOptions):
     detach: bool
 
 
-class VolumeBackupOptions(ClusterOptions):
-    """Options for `skep volume backup`."""
+class VolumeExportOptions(ClusterOptions):
+    """Options for `skep volume export`."""
 
     name: str
     file: str
     node: str | None
+    files: bool
     overwrite: bool
 
 
-class VolumeRestoreOptions(ClusterOptions):
-    """Options for `skep volume restore`."""
+class VolumeImportOptions(ClusterOptions):
+    """Options for `skep volume import`."""
 
     name: str
-    file: str | None
+    file: str
+    node: str | None
+
+
+class VolumeRecoverOptions(ClusterOptions):
+    """Options for `skep volume recover`."""
+
+    name: str
     node: str | None
     empty: bool
     existing: bool
@@ -295,34 +303,21 @@ def _add_moves(volume: Subparsers) -> None:
 
 
 def _add_archives(volume: Subparsers) -> None:
-    backup = command(
-        volume,
-        "backup",
-        "volume.backup",
-        VolumeBackupOptions,
-        "back up a volume to a tar archive",
-        target,
-    )
-    restore = command(
-        volume,
-        "restore",
-        "volume.restore",
-        VolumeRestoreOptions,
-        "restore a volume, replacing its contents",
-        target,
-    )
-    for parser in (backup, restore):
+    text = "save a volume's files as a tar archive, or its service's dump"
+    export = command(volume, "export", "volume_archive.export", VolumeExportOptions, text, target)
+    text = "replace a volume's data with a tar archive or an exported dump"
+    import_ = command(volume, "import", "volume_archive.import_", VolumeImportOptions, text, target)
+    text = "use a lost or partly restored volume again, without a backup"
+    recover = command(volume, "recover", "volume.recover", VolumeRecoverOptions, text, target)
+    for parser in (export, import_, recover):
         parser.argument("name", "VOLUME")
-        text, count = "tar archive, or '-' for stdout or stdin", "?" if parser is restore else None
-        parser.argument("file", "FILE", text, nargs=count)
         parser.value("--node", "NODE", "node to use, if the volume exists on several nodes")
-    restore.switch("--empty", "replace a lost volume with an empty one")
-    restore.switch(
-        "--existing",
-        "keep the existing files of a lost or partly restored volume, on --node or in shared "
-        "storage",
-    )
-    backup.switch("--overwrite", "overwrite FILE if it exists")
+    export.argument("file", "FILE", "file to write, or '-' for stdout")
+    import_.argument("file", "FILE", "file to read, or '-' for stdin")
+    export.switch("--files", "export the files even if there is a dump command")
+    export.switch("--overwrite", "overwrite FILE if it exists")
+    recover.switch("--empty", "replace a lost volume with an empty one")
+    recover.switch("--existing", "keep the existing files, on --node or in shared storage")
 
 
 class StorageEnableOptions(ClusterOptions):

@@ -33,7 +33,7 @@ class Repository(Struct, frozen=True, kw_only=True):
 
 
 class BackupAction(enum.Enum):
-    """A step of a backup or restore. Every step except LOAD_DUMP can be repeated safely."""
+    """A step of a backup or restore. All steps that load no dump can be repeated safely."""
 
     SAVE_FILES = "save-files"
     """Save the volume's files as a snapshot."""
@@ -49,6 +49,10 @@ class BackupAction(enum.Enum):
     """Delete the files that SWAP set aside."""
     REVERT = "revert"
     """Undo STAGE and SWAP, however far they got."""
+    EXPORT_DUMP = "export-dump"
+    """Run `command` in the task, and send its output as a `skep.domain.dumpfile`."""
+    IMPORT_DUMP = "import-dump"
+    """Run `command` in the task, with the dump in the job's input as its input."""
 
 
 class BackupJob(Struct, frozen=True, kw_only=True):

@@ -88,12 +88,16 @@ class UpgradeRequest(Struct, frozen=True, kw_only=True):
 class VolumeAction(enum.Enum):
     """An operation on a volume's files.
 
-    BACKUP writes them as a tar archive. RESTORE replaces them with an archive that follows as
-    input. DELETE deletes the files of a shared volume. MEASURE writes their size in bytes.
+    EXPORT writes them as a tar archive, or as a dump. IMPORT replaces them with such a file, which
+    follows as input. DELETE deletes the files of a shared volume. MEASURE writes their size in
+    bytes.
+
+    An export or import first sends its `operation_id`, and repeats it when its phase changes. The
+    first output without that field means that the node is ready for input.
     """
 
-    BACKUP = "backup"
-    RESTORE = "restore"
+    EXPORT = "export"
+    IMPORT = "import"
     DELETE = "delete"
     MEASURE = "measure"
 
@@ -106,6 +110,10 @@ class VolumeRequest(Struct, frozen=True, kw_only=True):
     action: VolumeAction
     node: str = ""
     """Name, ID or unique ID prefix. Defaults to any node that has the volume."""
+    files: bool = False
+    """For EXPORT, write the files even if the volume's service has a dump command."""
+    is_dump: bool = False
+    """For IMPORT, whether the input is an exported dump."""
 
 
 class TransferStep(enum.Enum):
@@ -257,6 +265,8 @@ class ExecOutput(Struct, frozen=True, kw_only=True):
     """In a forwarded connection: the task has closed its sending side."""
     acknowledged: int | None = None
     """In an attachment, the number of inputs that the command has consumed."""
+    operation_id: str = ""
+    """In an export or import: this operation was created, or has changed."""
     is_port_closed: bool = False
     """With `problem`: nothing listens on the port of a forwarded connection."""
 

@@ -107,10 +107,26 @@ class RepositoryLocation(Struct, frozen=True, kw_only=True):
     """For `NODES_DESTINATION`, the node that stores the repository."""
 
 
+class VolumeExport(Struct, frozen=True, kw_only=True):
+    """What an export sends to its client."""
+
+    volume_id: str
+    requested_node: str = ""
+    """The node that the user has selected, if any."""
+    files: bool = False
+    """Send the files even if the volume's service has a dump command."""
+    is_dump: bool = False
+    """Whether it sends a dump instead of files."""
+    is_sent: bool = False
+    """Whether all data has been sent."""
+
+
 class BackupRun(Struct, frozen=True, kw_only=True):
-    """The state of a backup operation, with everything that a new leader must undo."""
+    """The state of a backup or an export, with everything that a new leader must undo."""
 
     series_id: str = ""
+    export: VolumeExport | None = None
+    """Set for an export, which has no series."""
     volume: str = ""
     """The volume's name, or "" for the cluster's database and images."""
     service: str = ""

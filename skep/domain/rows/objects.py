@@ -716,10 +716,6 @@ class Volume(Object, frozen=True, kw_only=True):
     """Whether the volume was left behind by a removed preview. A later preview may reuse it."""
     anonymous: AnonymousMount | None = None
     """Set for a retained anonymous volume."""
-    restore_id: str = ""
-    """Identifies the restore that is replacing the files. No task can use the volume until it
-    finishes.
-    """
     partly_restored_on: tuple[NodeId, ...] = ()
     """Nodes that may have started to replace the files and have not confirmed completion. No task
     can use the volume until a restore succeeds there.

@@ -47,7 +47,11 @@ class OperationKind(enum.Enum):
         return _SHARED_STATE_FIELDS.get(self, self.value)
 
 
-_SHARED_STATE_FIELDS = {OperationKind.VERIFICATION: "restore"}
+_SHARED_STATE_FIELDS = {
+    OperationKind.VERIFICATION: "restore",
+    OperationKind.IMPORT: "restore",
+    OperationKind.EXPORT: "backup",
+}
 
 
 class OperationPhase(enum.Enum):

@@ -28,7 +28,7 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     volume_id: VolumeId
     """Its ID. Another volume may take the name while the restore is queued."""
     backup_id: str = ""
-    """The backup, or "" if a lost volume starts empty."""
+    """The backup, or "" if a lost volume starts empty or the data is imported."""
     taken_at_ns: int = 0
     is_dump: bool = False
     is_possibly_inconsistent: bool = False
@@ -43,9 +43,19 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     was_partial: bool = False
     """Whether an earlier, interrupted restore had left the previous files incomplete."""
 
+    @property
+    def has_data(self) -> bool:
+        """Whether the node has a backup to restore or a dump to load."""
+        return bool(self.backup_id) or self.is_dump
+
+    @property
+    def source(self) -> str:
+        """A name for the origin of the data, for messages."""
+        return f"backup {self.backup_id}" if self.backup_id else "the imported file"
+
 
 class Restore(Struct, frozen=True, kw_only=True):
-    """A restore or verification of volumes on one node. Either all parts succeed, or none does."""
+    """A restore, verification or import on one node. Either all parts succeed, or none does."""
 
     target: RestoreTarget
     parts: tuple[RestorePart, ...]

@@ -72,7 +72,7 @@ def test_preview_that_mounts_a_volume_does_not_prevent_its_backup(shell: Shell) 
     succeed(shell, f"deploy files --preview pr-1 -c {shell.file(READER % 'files_data')}")
     [(copy, _)] = match_copies(shell.cluster.tables, "files_data")
     assert len(list(find_tasks(shell.cluster.tables, copy))) == 2
-    _, job = plan_job(shell.cluster.tables, copy, "run", lambda node_id: True)
+    _, job = plan_job(shell.cluster.tables, copy, 0, lambda node_id: True)
     assert job.is_confined
 
 

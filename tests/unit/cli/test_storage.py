@@ -341,7 +341,7 @@ def test_forced_node_removal_lists_the_lost_volumes(shell: Shell) -> None:
         shell.cluster.put(Volume(id=VolumeId(name), name=name, lost=lost))
     shell.cluster.kill_node("w1")
     assert shell.skep("node rm --force w1") == 0
-    advice = "tasks that mount it remain pending until you run 'skep volume restore"
+    advice = "tasks that mount it remain pending until you run 'skep volume recover"
     assert f"data was lost with w1; {advice}" in shell.err
     assert "other" not in shell.err
 
@@ -460,7 +460,7 @@ def test_shared_volume_is_created_and_removal_needs_confirmation(shell: Shell) -
     assert shell.skep("volume rm media") == 2
     prompt = "Delete all data in volume media (shared by all nodes)?"
     assert f"{prompt} Cannot prompt without a terminal; use --force" in shell.err
-    assert shell.skep("volume backup media " + shell.file("x")) == 5
+    assert shell.skep("volume export media " + shell.file("x")) == 5
     assert "already exists; choose another file or use --overwrite" in shell.err
 
 

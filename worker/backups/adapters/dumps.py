@@ -1,12 +1,13 @@
-"""Streams dumps between a command in a task and restic, without storing them on the node."""
+"""Streams dumps between a command in a task and restic or a client, bypassing the disk."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
+from skep.domain import dumpfile
 from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.logs import LogStream
@@ -72,10 +73,22 @@ async def load(env: Env, restic: Restic, start: StartCommand, job: BackupJob) ->
         Rejected: The command failed or did not read the dump.
         ResticError: The dump could not be read. The command was killed before the end of its input.
     """
-    async with (
-        restic.dump(job.snapshot_id, FILENAME) as chunks,
-        _start_command(env, start, _LOAD, job) as command,
-    ):
+    async with restic.dump(job.snapshot_id, FILENAME) as chunks:
+        return await load_chunks(env, chunks, start, job)
+
+
+async def export(env: Env, start: StartCommand, job: BackupJob) -> AsyncGenerator[bytes, None]:
+    """Yield the output of the job's command as a dump file. Raises Rejected if it fails."""
+    async with _start_command(env, start, _SAVE, job) as command:
+        async for chunk in dumpfile.encode(_read_dump(command)):
+            yield chunk
+
+
+async def load_chunks(
+    env: Env, chunks: AsyncIterator[bytes], start: StartCommand, job: BackupJob
+) -> BackupResult:
+    """Run the job's command with a dump as its input. It is killed if `chunks` raises."""
+    async with _start_command(env, start, _LOAD, job) as command:
         sending = env.spawn("backups/load/in", _send_dump(command.execution, chunks))
         receiving = env.spawn("backups/load/out", _count_unread(command))
         tasks = (sending, receiving)

@@ -15,6 +15,7 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from skep.api import codec
+from skep.domain import dumpfile
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.backups import (
     FAILURE_OUTPUT_LIMIT,
@@ -80,7 +81,8 @@ class BackupJobs:
 
     async def start(self, job: BackupJob) -> Execution:
         """Start a job. Closing the execution stops it."""
-        return GeneratorExecution(partial(self._serve, job))
+        is_relayed = job.action in (BackupAction.EXPORT_DUMP, BackupAction.IMPORT_DUMP)
+        return GeneratorExecution(partial(self._relay_dump if is_relayed else self._serve, job))
 
     async def run(self, job: BackupJob) -> BackupResult:
         """Run a job. Raises ResticError, Rejected, Retryable or OSError on failure."""
@@ -124,6 +126,23 @@ class BackupJobs:
                 del self._running[job.volume]
             task.cancel()
             await asyncio.wait((task,))
+
+    async def _relay_dump(self, job: BackupJob, stdin: AsyncIterator[bytes]) -> Outputs:
+        """Exchange a dump file with a client, which gets no heartbeats."""
+        start, last = partial(self._exec, job.task_id or TaskId("")), ExecOutput(exit_code=0)
+        try:
+            if job.action is BackupAction.IMPORT_DUMP:
+                await dumps.load_chunks(self._env, dumpfile.decode(stdin), start, job)
+            else:
+                async with contextlib.aclosing(dumps.export(self._env, start, job)) as chunks:
+                    async for chunk in chunks:
+                        yield ExecOutput(data=chunk)
+        except dumps.CommandFailed as error:
+            yield ExecOutput(stream=LogStream.STDERR, data=error.output.encode())
+            last = ExecOutput(problem=error.summary)
+        except (Rejected, Retryable, Fatal, CallError, OSError) as error:
+            last = ExecOutput(problem=str(error) or type(error).__name__)
+        yield last
 
     async def _report(self, job: BackupJob) -> list[ExecOutput]:
         try:

@@ -44,7 +44,7 @@ class GeneratorExecution:
     async def receive(self) -> ExecOutput:
         try:
             output = await anext(self._outputs)
-            self._is_finished = output.exit_code is not None
+            self._is_finished = output.exit_code is not None or bool(output.problem)
         except BaseException:
             self._is_finished = True
             raise

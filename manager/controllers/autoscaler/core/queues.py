@@ -75,7 +75,7 @@ def is_suspended(view: View, service: Service) -> bool:
     return any(
         item.may_reach(volume.name)
         for volume in (view.all(Volume) if storage else ())
-        if volume.restore_id or (volume.lock is not None and volume.lock.is_held)
+        if volume.lock is not None and volume.lock.is_held
         for item in storage
     )
 

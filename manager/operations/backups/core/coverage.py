@@ -99,8 +99,19 @@ class Coverage:
 
     def list_copies(self, volume: Volume) -> list[VolumeCopy]:
         """Return the copies that services use. Bind mounts and volumes of previews have none."""
-        if volume.is_bind or self._is_preview(volume.stack):
-            return []
+        return [] if volume.is_bind or self._is_preview(volume.stack) else self._list_copies(volume)
+
+    def find_copy(self, volume: Volume, node_id: NodeId | None) -> VolumeCopy | None:
+        """Return the copy that services use on a node, even if it belongs to a preview."""
+        copies = (copy for copy in self._list_copies(volume) if not copy.is_lost)
+        return next((copy for copy in copies if copy.node_id in (None, node_id)), None)
+
+    def find_lost_copy(self, volume: Volume, node_name: str) -> VolumeCopy | None:
+        """Return the copy that was lost with a node of this name, or else any lost copy."""
+        copies = (copy for copy in self._list_copies(volume) if copy.is_lost)
+        return min(copies, key=lambda copy: copy.node_name != node_name, default=None)
+
+    def _list_copies(self, volume: Volume) -> list[VolumeCopy]:
         uses = self._list_uses(volume)
         uses = [use for use in uses if use.stack == uses[0].stack]
         if not uses:

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.backups import BackupRun, BackupSeries
 from skep.domain.rows.objects import Service
-from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
+from skep.domain.rows.operations import Operation, OperationPhase, OperationWait, WaitReason
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import list_states
 
 # Each run has a restic process on the leader, which takes about 100 MB.
@@ -17,6 +18,7 @@ RUNS_LIMIT = 3
 RUNS_PER_OWNER = 2
 CLUSTER_WAIT_NS = 600 * SECOND_NS
 """How long a scheduled backup of the cluster waits for the backups of volumes."""
+NO_SLOT = OperationWait(reason=WaitReason.CAPACITY, subject="backups")
 
 
 def is_due(series: BackupSeries, now_ns: int) -> bool:
@@ -50,28 +52,41 @@ def find_predecessor(view: View, operation_id: str) -> BackupRun | None:
     return next((run for run in runs if run.successor_id == operation_id), None)
 
 
-def is_turn(view: View, run: BackupRun, operation: Operation | None = None) -> bool:
-    """Return whether a queued backup may start or, without `operation`, a cleanup.
+def find_wait(
+    view: View, run: BackupRun, operation: Operation | None = None
+) -> OperationWait | None:
+    """Return what a queued run or, without `operation`, a cleanup must wait for, if anything.
 
-    A backup that waits for a claim, a node or a budget occupies no slot.
+    A run that waits for a claim, a node or a budget occupies no slot.
     """
     own_id = "" if operation is None else operation.id
     others = [(row, state) for row, state in list_states(view, BackupRun) if row.id != own_id]
-    active = [state for row, state in others if is_running(row) or _is_waking(row, state)]
+    started = [(row, state) for row, state in others if is_running(row) or _is_waking(row, state)]
+    active = [state for _, state in started]
     active += (build_run(row) for row in view.all(BackupSeries) if row.is_cleaning)
     if own_id and any(other.successor_id == own_id for other in active):
-        return all(other.volume != run.volume for other in active)
+        return NO_SLOT if any(other.volume == run.volume for other in active) else None
+    for row, state in started:
+        if operation is not None and _must_take_turns(run, state):
+            return claims.wait_for(row, operation)
     if not _has_capacity(view, run, active):
-        return False
-    return (operation is not None and _is_waking(operation, run)) or not any(
+        return NO_SLOT
+    if operation is not None and _is_waking(operation, run):
+        return None
+    is_behind = any(
         (operation is None or (row.created_at_ns, row.id) < (operation.created_at_ns, operation.id))
-        and not is_running(row)
-        and row.waiting_for is not None
-        and row.waiting_for.reason is WaitReason.CAPACITY
-        and bool(state.volume) == bool(run.volume)
+        and _awaits_turn(row)
+        and (_must_take_turns(run, state) or (_needs_slot(run) and _needs_slot(state)))
         and _has_capacity(view, state, active)
         for row, state in others
     )
+    return NO_SLOT if is_behind else None
+
+
+def _awaits_turn(operation: Operation) -> bool:
+    wait = operation.waiting_for
+    is_idle = not (is_running(operation) or operation.claims)
+    return is_idle and (wait is None or wait.reason in (WaitReason.CAPACITY, WaitReason.OPERATION))
 
 
 def _is_waking(operation: Operation, run: BackupRun) -> bool:
@@ -79,20 +94,26 @@ def _is_waking(operation: Operation, run: BackupRun) -> bool:
     return bool(run.awake_service) and wait is not None and wait.reason is WaitReason.TASK_HEALTH
 
 
-def _has_capacity(view: View, run: BackupRun, active: Sequence[BackupRun]) -> bool:
-    """Apply the limits. A service's volumes take turns, so that its hooks do not overlap."""
+def _must_take_turns(run: BackupRun, other: BackupRun) -> bool:
+    """Return whether two runs share a volume, or a service, in which hooks must not overlap."""
+    return run.volume == other.volume or (bool(run.service) and run.service == other.service)
 
+
+def _needs_slot(run: BackupRun) -> bool:
+    return bool(run.volume and run.series_id)
+
+
+def _has_capacity(view: View, run: BackupRun, active: Sequence[BackupRun]) -> bool:
     def owner_of(state: BackupRun) -> str:
         service = view.named(Service, state.service)
         return "" if service is None else service.owner
 
-    if not run.volume:
-        return all(other.volume for other in active)
-    others = [other for other in active if other.volume]
-    return (
+    if any(_must_take_turns(run, other) for other in active):
+        return False
+    others = list(filter(_needs_slot, active))
+    return not _needs_slot(run) or (
         len(others) < RUNS_LIMIT
         and sum(owner_of(other) == owner_of(run) for other in others) < RUNS_PER_OWNER
-        and all(other.service != run.service and other.volume != run.volume for other in others)
     )
 
 
@@ -107,7 +128,7 @@ def can_read_back(view: View) -> bool:
 
 def must_wait_for_volumes(view: View, cluster: BackupSeries, run: BackupRun, now_ns: int) -> bool:
     """Return whether the cluster's backup should wait, so that its catalog includes new backups."""
-    runs = [other for _, other in list_states(view, BackupRun) if other.volume]
+    runs = [other for _, other in list_states(view, BackupRun) if _needs_slot(other)]
     if run.requested_at_ns:
         return any(0 < other.requested_at_ns <= run.requested_at_ns for other in runs)
     volumes = (row for row in view.all(BackupSeries) if row.volume)

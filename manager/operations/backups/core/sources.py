@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.storage import BACKUP_LABEL
 from skep.domain.volumes import can_use
 from skep.explain.operations import describe_wait
@@ -24,6 +25,7 @@ from skep.manager.operations.backups.core.coverage import VolumeCopy, find_tasks
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.workloads.authorization.core.permissions import check_rows, check_volume
 from skep.manager.workloads.resources.core import holds
 
 
@@ -94,14 +96,29 @@ def plan_job(
         raise NotReady(f"node {node.name} is not connected", WaitReason.NODE, node.name)
     if reason := incomplete_reason(volume, node.id) or why_cannot_back_up(node, needs_restic=False):
         raise BackupFailed(reason)
-    if copy.spec.stop and job.is_confined:
-        _check_own_tasks(view, copy)
     if copy.spec.dump:
         job = _as_dump(job, copy, running)
         _check_awake(view, copy, now_ns)
-    if copy.spec.stop and (wait := holds.find_hold_blocker(view, volume, now_ns, copy.node_id)):
-        raise NotReady(describe_wait(wait), wait.reason, wait.subject)
+    check_stop(view, copy, now_ns)
     return node.id, job
+
+
+def check_stop(view: View, copy: VolumeCopy, now_ns: int) -> None:
+    """Raise BackupFailed or NotReady if a copy's tasks have to be stopped, but may not be."""
+    if not copy.spec.stop:
+        return
+    revision = latest_revision(view, copy.service.id, copy.service.task_revision)
+    if revision is None or revision.is_confined:
+        _check_own_tasks(view, copy)
+    if wait := holds.find_hold_blocker(view, copy.volume, now_ns, copy.node_id):
+        raise NotReady(describe_wait(wait), wait.reason, wait.subject)
+
+
+def check_copy(view: View, user: User, copy: VolumeCopy) -> None:
+    """Deny a user to stop a service, or to run its commands, outside the user's stacks."""
+    check_volume(view, user, copy.volume)
+    stopped = _list_foreign_tasks(view, copy) if copy.spec.stop else ()
+    check_rows(view, user, (copy.service, *stopped))
 
 
 def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> Node:
@@ -151,13 +168,13 @@ def _check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
 
 
 def _check_own_tasks(view: View, copy: VolumeCopy) -> None:
-    if tasks := list_foreign_tasks(view, copy):
+    if tasks := _list_foreign_tasks(view, copy):
         raise BackupFailed(
             f"'stop: true' would stop {tasks[0].name} in another stack; use a dump instead"
         )
 
 
-def list_foreign_tasks(view: View, copy: VolumeCopy) -> list[Task]:
+def _list_foreign_tasks(view: View, copy: VolumeCopy) -> list[Task]:
     """Return the unfinished tasks on a copy, except in the controlling stack and its previews."""
     stack = stack_name(view, copy.service)
     previews = (row.name for row in view.all(Stack) if row.preview and row.preview.stack == stack)

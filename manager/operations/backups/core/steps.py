@@ -12,7 +12,6 @@ from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.backups import BackupRun, BackupSeries
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import (
-    Operation,
     OperationClaim,
     OperationPhase,
     OperationWait,
@@ -45,7 +44,6 @@ PHASES = (
 READY_LIMIT_NS = 120 * SECOND_NS
 INTERRUPTIONS_LIMIT = 3
 
-NO_SLOT = OperationWait(reason=WaitReason.CAPACITY, subject="backups")
 _VOLUMES_FIRST = OperationWait(reason=WaitReason.RUN, subject="the backups of volumes")
 
 
@@ -60,18 +58,10 @@ def advance(step: Step[BackupRun]) -> None:
         step.finish("it is no longer due")
     elif not series.volume and queue.must_wait_for_volumes(tx, series, step.state, tx.now_ns):
         wait_in_queue(step, _VOLUMES_FIRST)
-    elif not queue.is_turn(tx, step.state, step.operation) or _is_locked(step):
-        wait_in_queue(step, NO_SLOT)
+    elif wait := queue.find_wait(tx, step.state, step.operation):
+        wait_in_queue(step, wait)
     else:
         _dequeue(step, series)
-
-
-def _is_locked(step: Step[BackupRun]) -> bool:
-    volume = step.tx.named(Volume, step.state.volume)
-    lock = volume and volume.lock
-    return bool(volume and volume.restore_id) or bool(
-        lock and step.tx.get(Operation, lock.operation_id) is None
-    )
 
 
 def wait_in_queue(step: Step[BackupRun], wait: OperationWait) -> None:
@@ -96,7 +86,8 @@ def _dequeue(step: Step[BackupRun], series: BackupSeries) -> None:
             message = f"node {name}, which stores the backups, is not connected"
             raise NotReady(message, WaitReason.NODE, name)
     except (BackupFailed, CallError) as problem:
-        wanted = list_claims(tx, copy, (series.repository and series.repository.node_id,))
+        store_id = None if series.repository is None else series.repository.node_id
+        wanted = list_claims(tx, copy, (store_id,))
         if error := wait_until_ready(step, copy, wanted, problem):
             fail(step, error)
         return
@@ -113,13 +104,17 @@ def list_claims(
     """Return the claims for reading a copy, if there is one, using these nodes."""
     if copy is None:
         return [claims.on_node(node_id) for node_id in node_ids if node_id]
-    pool = view.get(StoragePool, POOL_ID) if copy.volume.driver == SHARED else None
+    service = claims.on_service(copy.service.name)
+    return [*list_volume_claims(view, copy.volume, (copy.node_id, *node_ids)), service]
+
+
+def list_volume_claims(
+    view: View, volume: Volume, node_ids: Iterable[NodeId | None]
+) -> list[OperationClaim]:
+    """Return the claims on a volume, on these nodes and, if it is shared, on its storage nodes."""
+    pool = view.get(StoragePool, POOL_ID) if volume.driver == SHARED else None
     bricks = () if pool is None else (brick.node_id for brick in pool.bricks)
-    return [
-        claims.on_volume(copy.volume.name),
-        claims.on_service(copy.service.name),
-        *list_claims(view, None, (copy.node_id, *node_ids, *bricks)),
-    ]
+    return [claims.on_volume(volume.name), *list_claims(view, None, (*node_ids, *bricks))]
 
 
 def wait_until_ready(
@@ -210,7 +205,7 @@ def start_check(step: Step[BackupRun]) -> bool:
     step.update(awake_service="")
     if step.phase is not OperationPhase.CHECKING and queue.can_read_back(step.tx):
         step.enter(OperationPhase.CHECKING)
-    step.wait(None if step.phase is OperationPhase.CHECKING else NO_SLOT)
+    step.wait(None if step.phase is OperationPhase.CHECKING else queue.NO_SLOT)
     return step.phase is OperationPhase.CHECKING
 
 

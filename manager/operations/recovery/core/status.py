@@ -133,7 +133,7 @@ def find_waiting_services(view: View) -> set[str]:
 
 
 def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
-    command = f"skep volume restore {shlex.quote(volume.name)}"
+    command = f"skep volume recover {shlex.quote(volume.name)}"
     nodes = ", ".join(sorted({lost.node_name for lost in volume.lost}))
     if volume.is_bind:
         return (

@@ -176,7 +176,7 @@ def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
     # A backup moves such files aside, but nothing runs on the node for an empty volume.
     is_former = any(place.node_id == node.id for place in volume.former_locations)
     is_former |= any(copy.node_id == node.id for copy in volume.old_copies)
-    if not part.backup_id and (is_former or node.name == part.lost_node):
+    if not part.has_data and (is_former or node.name == part.lost_node):
         return f"it may have old files in volume {volume.name}"
     return ""
 

@@ -88,7 +88,7 @@ def _select_source(
     if not copy.node_name:
         raise failed_precondition(
             f"shared volume {name} may still have files, which Skep does not delete; to start with "
-            f"whatever it contains, run 'skep volume restore {name} --empty'"
+            f"whatever it contains, run 'skep volume recover {name} --empty'"
         )
     return None
 

@@ -72,7 +72,7 @@ def get_load_command(view: View, part: RestorePart) -> str:
     spec = _get_service(view, part).spec
     if spec.backup is None or not spec.backup.restore:
         raise failed_precondition(
-            f"backup {part.backup_id} is a dump, but service {spec.name} has no command that loads "
+            f"{part.source} is a dump, but service {spec.name} has no command that loads "
             "it; set x-backup.restore and deploy the stack"
         )
     return (WAIT_FOR_SERVER if spec.task.engine == DOCKER else "") + spec.backup.restore
@@ -82,8 +82,8 @@ def _get_service(view: View, part: RestorePart) -> Service:
     service = view.named(Service, part.service)
     if service is None:
         raise failed_precondition(
-            f"service {part.service} is needed to {'load' if part.is_dump else 'check'} backup "
-            f"{part.backup_id}, but no longer exists; deploy it first"
+            f"service {part.service} is needed to {'load' if part.is_dump else 'check'} "
+            f"{part.source}, but no longer exists; deploy it first"
         )
     return service
 

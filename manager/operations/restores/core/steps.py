@@ -174,7 +174,7 @@ def _await_job(step: Step[Restore]) -> None:
 
 
 def _has_parts_left(restore: Restore) -> bool:
-    return any(part.backup_id for part in restore.parts[restore.part_index :])
+    return any(part.has_data for part in restore.parts[restore.part_index :])
 
 
 def _is_overdue(step: Step[Restore]) -> bool:

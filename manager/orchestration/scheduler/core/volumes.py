@@ -426,7 +426,7 @@ def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
 
 def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
     """Explain why a task is waiting for lost data, and which commands unblock it."""
-    command = f"skep volume restore {name}"
+    command, import_command = f"skep volume recover {name}", f"skep volume import {name} {name}.tar"
     if kind is StorageKind.BIND:
         return (
             f"bind mount {name} was on node {lost.node_name}, which no longer exists: copy the "
@@ -435,13 +435,13 @@ def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
         )
     if kind is StorageKind.SHARED:
         return (
-            f"volume {name} predates the cluster restore: restore a backup with '{command} "
-            f"{name}.tar', or, once no old machine is writing to it, keep its current files with "
-            f"'{command} --existing'"
+            f"volume {name} predates the cluster restore: restore a backup with "
+            f"'{import_command}', or, once no old machine is writing to it, keep its current files "
+            f"with '{command} --existing'"
         )
     return (
-        f"volume {name} was lost with node {lost.node_name}: restore a backup with '{command} "
-        f"{name}.tar', use the files on a node that has rejoined with '{command} --existing "
+        f"volume {name} was lost with node {lost.node_name}: restore a backup with "
+        f"'{import_command}', use the files on a node that has rejoined with '{command} --existing "
         f"--node {lost.node_name}', or start with an empty volume with '{command} --empty'"
     )
 

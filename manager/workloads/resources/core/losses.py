@@ -45,7 +45,7 @@ def find_volume_blocker(view: View, node: Node) -> str:
     services = ", ".join(sorted(set[str]().union(*owners))[:NAMES_LIMIT])
     start = "restart the node and " if node.state is NodeState.DOWN else ""
     first = min(users)
-    command = f"skep volume backup {first} {first}.tar --node {node.name}"
+    command = f"skep volume export {first} {first}.tar --node {node.name}"
     return (
         f"node {node.name!r} has the only copy of volumes {names} (used by {services}); "
         f"{start}back up the data first "

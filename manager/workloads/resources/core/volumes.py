@@ -143,7 +143,7 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
         raise failed_precondition(
             f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
             f"cannot be mounted by engine {spec.task.engine!r}; use another volume and move the "
-            "data with 'skep volume backup' and 'skep volume restore'",
+            "data with 'skep volume export' and 'skep volume import'",
             f"{field}.source",
         )
 
@@ -335,7 +335,7 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
     if node is not None and (copy := row.old_copy_on(node.id)) and copy.is_partial:
         raise failed_precondition(
             f"node {node.name} has only an incomplete copy from a failed move; to salvage its "
-            f"files: skep volume backup {row.name} FILE --node {node.name}"
+            f"files: skep volume export {row.name} FILE --node {node.name}"
         )
     waiting = {lost.service_name for lost in row.lost}
     for at in () if row.is_bind else row.locations:

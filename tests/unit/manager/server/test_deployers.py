@@ -226,7 +226,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
         ),
         "skep.v1.Execution/Push": ExecMessage(push=PushRequest(name="bank/web")),
         "skep.v1.Execution/AccessVolume": ExecMessage(
-            volume=VolumeRequest(volume="bank_data", action=VolumeAction.BACKUP)
+            volume=VolumeRequest(volume="bank_data", action=VolumeAction.EXPORT)
         ),
     }
 

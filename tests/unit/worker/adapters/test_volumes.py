@@ -61,7 +61,7 @@ async def read_until_exit(work: Execution) -> tuple[bytes, ExecOutput]:
 
 
 async def restore(volumes: VolumeOperations, archive: bytes) -> ExecOutput:
-    restoring = await volumes.start(job(VolumeAction.RESTORE))
+    restoring = await volumes.start(job(VolumeAction.IMPORT))
     await restoring.send(archive)
     await restoring.end_input()
     return (await read_until_exit(restoring))[1]
@@ -80,13 +80,13 @@ def test_backup_and_restore_preserve_contents_and_modes(tmp_path: Path) -> None:
         (volume / "file").chmod(0o640)
         (volume / ".hidden").mkdir(0o711)
         volume.chmod(0o770)
-        archive, end = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        archive, end = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
         assert end == ExecOutput(exit_code=0)
         (volume / "file").unlink()
         (volume / "newer").touch()
         volume.chmod(0o700)
 
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         await restoring.send(archive)
         await restoring.end_input()
         assert (await read_until_exit(restoring))[1] == ExecOutput(exit_code=0)
@@ -125,7 +125,7 @@ def test_symlink_in_place_of_shared_volume_is_not_followed(tmp_path: Path, repla
     async def body(volumes: VolumeOperations) -> None:
         (tmp_path / replaced).rename(tmp_path / "moved")
         (tmp_path / replaced).symlink_to(tmp_path / "host" / replaced)
-        for action in (VolumeAction.BACKUP, VolumeAction.MEASURE, VolumeAction.RESTORE):
+        for action in (VolumeAction.EXPORT, VolumeAction.MEASURE, VolumeAction.IMPORT):
             work = await volumes.start(job(action))
             await work.send(archive_of("marker"))
             await work.end_input()
@@ -142,14 +142,14 @@ def test_truncated_archive_leaves_volume_unchanged(tmp_path: Path) -> None:
 
     async def body(volumes: VolumeOperations) -> None:
         (volume / "file").write_bytes(LARGE)
-        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
         (volume / "file").write_text("newer")
-        truncated = await volumes.start(job(VolumeAction.RESTORE))
+        truncated = await volumes.start(job(VolumeAction.IMPORT))
         await truncated.send(archive[: len(archive) // 2])
         await truncated.end_input()
         assert "tar: " in (await read_until_exit(truncated))[1].problem
         # A client disconnect must not be treated as the end of the archive.
-        abandoned = await volumes.start(job(VolumeAction.RESTORE))
+        abandoned = await volumes.start(job(VolumeAction.IMPORT))
         await abandoned.send(archive[:-4096])
         await abandoned.close()
         assert (volume / "file").read_text() == "newer"
@@ -164,7 +164,7 @@ def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
         (volume / "a").write_bytes(b"x" * 512 + bytes(7168))
         (volume / "b").write_bytes(b"b" * 9000)
         foreign = create_archive(volume, "--format=gnu", "a", "b")
-        backup, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        backup, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
         # An archive that was not written by Skep has no end marker.
         unmarked = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
         (volume / "newer").touch()
@@ -200,7 +200,7 @@ def test_archive_truncated_between_entries_leaves_volume_unchanged(
 
     async def body(volumes: VolumeOperations) -> None:
         (volume / "old").touch()
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         await restoring.send(archive_of("one", "two")[:size])
         await restoring.end_input()
         _, end = await read_until_exit(restoring)
@@ -218,7 +218,7 @@ def test_restore_that_outlives_agent_leaves_volume_unchanged(
 
     async def body(volumes: VolumeOperations) -> None:
         (volume / "old").touch()
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         await restoring.send(archive_of("one", "two")[:size])
         # When the agent dies, the script only sees its stdin close.
         assert isinstance(restoring, VolumeProcess)
@@ -232,7 +232,7 @@ def test_restore_that_outlives_agent_leaves_volume_unchanged(
 
 def test_restore_skips_staging_directory_in_backup(tmp_path: Path) -> None:
     async def body(volumes: VolumeOperations) -> None:
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         await restoring.send(archive_of(".skep-restoring/half", "one"))
         await restoring.end_input()
         assert (await read_until_exit(restoring))[1] == ExecOutput(exit_code=0)
@@ -244,11 +244,11 @@ def test_restore_skips_staging_directory_in_backup(tmp_path: Path) -> None:
 def test_a_failure_while_files_are_replaced_is_reported_as_partial(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    failing = _SCRIPTS[VolumeAction.RESTORE].replace("-exec mv ", "-exec false ")
-    monkeypatch.setitem(_SCRIPTS, VolumeAction.RESTORE, failing)
+    failing = _SCRIPTS[VolumeAction.IMPORT].replace("-exec mv ", "-exec false ")
+    monkeypatch.setitem(_SCRIPTS, VolumeAction.IMPORT, failing)
 
     async def body(volumes: VolumeOperations) -> None:
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         await restoring.send(archive_of("one"))
         await restoring.end_input()
         assert (await read_until_exit(restoring))[1].is_partial
@@ -262,8 +262,8 @@ def test_task_cannot_redirect_restore_with_symlink(tmp_path: Path) -> None:
 
     async def body(volumes: VolumeOperations) -> None:
         (volume / "file").write_text("saved")
-        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         await eventually((volume / ".skep-restoring").exists)
         # While the restore waits for input, a task replaces the staging directory with a symlink.
         (volume / ".skep-restoring").rename(volume / "moved")
@@ -316,8 +316,8 @@ def test_symlink_inside_volume_cannot_escape_it(tmp_path: Path) -> None:
         (volume / "folder").mkdir()
         for name in ("one", "two"):
             (volume / "folder" / name).write_bytes(LARGE)
-        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
-        restoring = await volumes.start(job(VolumeAction.RESTORE))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
+        restoring = await volumes.start(job(VolumeAction.IMPORT))
         half = len(archive) // 2
         await restoring.send(archive[:half])
         staging = volume / ".skep-restoring"
@@ -344,10 +344,10 @@ def test_volume_commands_cannot_access_devices_or_host_files(
         os.mknod(volume / "device", stat.S_IFCHR | 0o600, os.stat("/dev/null").st_rdev)
         os.mkfifo(volume / "fifo")
         (volume / "link").symlink_to("/etc/debian_version")
-        _, end = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        _, end = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
         assert end == ExecOutput(exit_code=0)
-        monkeypatch.setitem(_SCRIPTS, VolumeAction.BACKUP, probe)
-        opened, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        monkeypatch.setitem(_SCRIPTS, VolumeAction.EXPORT, probe)
+        opened, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
         assert opened == b"file\n"
 
     run_with_volumes(tmp_path, body)
@@ -361,7 +361,7 @@ def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
         assert (await done.receive()).exit_code == 0
         assert not (tmp_path / "volumes/data").exists()
         with pytest.raises(Rejected, match="has no data on this node"):
-            await volumes.start(job(VolumeAction.BACKUP))
+            await volumes.start(job(VolumeAction.EXPORT))
 
     run_with_volumes(tmp_path, body)
 
@@ -418,7 +418,7 @@ def test_agent_that_cannot_mount_rejects_volume_with_device(
     options = pairs({"type": "tmpfs", "device": str(tmp_path)})
 
     async def body(volumes: VolumeOperations) -> None:
-        for action in (VolumeAction.BACKUP, VolumeAction.RESTORE, VolumeAction.MEASURE):
+        for action in (VolumeAction.EXPORT, VolumeAction.IMPORT, VolumeAction.MEASURE):
             with pytest.raises(Rejected, match="must be mounted"):
                 await volumes.start(replace(job(action, driver=""), driver_options=options))
 

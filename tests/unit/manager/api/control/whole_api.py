@@ -51,6 +51,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.manager.orchestration.identity import permissions
+from skep.manager.server.optional import serve_archive
 from skep.manager.server.tables import TableHandler
 from skep.manager.workloads.authorization.core.audit import RecordCall
 from skep.runtime.env import Env, Stream, StreamHandler
@@ -117,7 +118,7 @@ def serve_all(env: Env, store: Store, leader: LeaderClient, note: RecordCall, di
         watch.METHOD: watch.Watches(env, store).serve,
         **LogBroker(env, store, leader, CLUSTER, note).streams(),
         **execs.streams(),
-        **VolumeOperations(env, store, execs, note).streams(leader),
+        **VolumeOperations(env, store, execs, note, serve_archive).streams(leader),
         **TaskOperations(execs).streams(leader),
         **AttachProxy(execs).streams(leader),
         **ForwardProxy(execs).streams(leader),

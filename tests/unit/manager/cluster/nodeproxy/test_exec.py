@@ -18,6 +18,7 @@ from skep.client.errors import (
     Unavailable,
 )
 from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, pairs, replace
+from skep.domain.messages.control import GetRequest
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
     ExecHeader,
@@ -36,7 +37,8 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
-from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
+from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.leader.client import LeaderClient
@@ -45,9 +47,12 @@ from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.forward import ForwardProxy
 from skep.manager.cluster.nodeproxy.task_ops import TaskOperations
 from skep.manager.cluster.nodeproxy.volumes import VolumeOperations
+from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.manager.operations.actor import OperationController
 from skep.manager.operations.upgrades.uploads import UpgradeProxy
+from skep.manager.server.optional import serve_archive
 from skep.manager.workloads.authorization.core.audit import discard
 from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
@@ -181,7 +186,7 @@ class Harness:
             if address == M1:
                 leader.is_leader, leader.dispatcher = True, cast(Any, self)
             execs = ExecProxy(env, store, leader, CLUSTER)
-            volumes = VolumeOperations(env, store, execs, discard)
+            volumes = VolumeOperations(env, store, execs, discard, serve_archive)
             streams = {
                 **execs.streams(),
                 **UpgradeProxy(execs).streams(),
@@ -189,9 +194,30 @@ class Harness:
                 **TaskOperations(execs).streams(leader),
                 **ForwardProxy(execs).streams(leader),
             }
-            await env.transport.listen(address, Served(streams=streams))
+            calls = {"skep.v1.Control/GetOperation": self._get_operation}
+            await env.transport.listen(address, Served(calls=calls, streams=streams))
             self.execs.append(execs)
             self.volumes.append(volumes)
+        self._start_controller()
+
+    def _start_controller(self) -> None:
+        controller = OperationController(self.execs[0], key_queue("operations"), 1)
+        self._controller = self.execs[0].env.spawn("operations", controller.run())
+
+    async def change_leader(self) -> None:
+        """End the leader's streams and jobs, and continue with the same database."""
+        self._controller.cancel()
+        self.execs[0].leader.term += 1
+        await asyncio.sleep(1.0)
+        self._start_controller()
+
+    async def _get_operation(self, frame: bytes) -> bytes:
+        operation = self.execs[0].store.tables.get(Operation, codec.decode(GetRequest, frame).ref)
+        assert operation is not None
+        return codec.encode(operation)
+
+    def silent_ns(self, task: Task) -> None:
+        return None
 
     def is_idle(self) -> bool:
         counts = [len(proxy._streams) for proxy in self.execs] + [len(self.runner.running)]
@@ -369,8 +395,8 @@ def test_exec_method_rejects_upgrade_requests() -> None:
 def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
     async def body(harness: Harness) -> None:
         async with connect([address], env=harness.env) as cluster:
-            await cluster.volumes.restore("media", [b"a", b"b"])
-            await cluster.volumes.restore("data", (), node="w1")
+            await cluster.volumes.import_("media", [b"a", b"b"])
+            await cluster.volumes.import_("data", (), node="w1")
             with pytest.raises(
                 FailedPrecondition, match=r"nodes w1, w2 each have separate data.*--node"
             ):
@@ -380,34 +406,34 @@ def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
             ):
                 await cluster.volumes.measure("media", node="w2")
         assert harness.jobs == [
-            VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared", engine="process"),
-            VolumeJob(action=VolumeAction.RESTORE, name="data"),
+            VolumeJob(action=VolumeAction.IMPORT, name="media", driver="shared", engine="process"),
+            VolumeJob(action=VolumeAction.IMPORT, name="data"),
         ]
 
     run_scenario(body)
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> None:
+def test_a_volume_is_locked_while_it_is_being_imported(is_cancelled: bool) -> None:
     async def body(harness: Harness) -> None:
         def is_locked() -> bool:
-            return any(row.restore_id for row in harness.execs[0].store.tables.all(Volume))
+            return any(row.lock for row in harness.execs[0].store.tables.all(Volume))
 
         async def archive() -> AsyncIterator[bytes]:
-            yield b"a"
+            yield bytes(512)
             await uploaded.wait()
 
         uploaded = asyncio.Event()
         async with connect([M1], env=harness.env) as cluster:
-            restore = harness.env.spawn("restore", cluster.volumes.restore("media", archive()))
+            restore = harness.env.spawn("restore", cluster.volumes.import_("media", archive()))
             await asyncio.sleep(1.0)
             assert is_locked()
-            with pytest.raises(FailedPrecondition, match="volume media is being restored"):
-                await cluster.volumes.restore("media", [b"b"])
+            with pytest.raises(FailedPrecondition, match="volume media is being imported"):
+                await cluster.volumes.import_("media", [b"b"])
             assert is_locked()
             if is_cancelled:
                 restore.cancel()
-                await asyncio.sleep(1.0)
+                await asyncio.sleep(2.0)
             else:
                 uploaded.set()
                 await restore
@@ -438,7 +464,7 @@ def test_leader_deletes_shared_volume_files() -> None:
 def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
     async def body(harness: Harness) -> None:
         async with connect([address], env=harness.env) as cluster:
-            await cluster.volumes.restore("lost", [b"a"])
+            await cluster.volumes.import_("lost", [b"a"])
         # The store is updated before the client gets the response.
         [volume] = [row for row in harness.execs[0].store.tables.all(Volume) if row.name == "lost"]
         assert volume.lost == ()

@@ -11,6 +11,7 @@ from skep.domain.base import NodeId, ServiceId, VolumeId, pairs, replace
 from skep.domain.messages.control import RemoveNodeRequest
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
+from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import (
     LostVolume,
@@ -117,13 +118,14 @@ def test_a_volume_stays_on_the_first_node_of_its_slot() -> None:
     "mount", [volume_mount(), volume_mount(is_movable=True), volume_mount(driver="shared")]
 )
 def test_no_task_gets_a_volume_that_is_being_restored(mount: Mount, mode: ServiceMode) -> None:
-    locked = replace(placed_at("data", ("web", 1, "n1")), restore_id="r1")
+    lock = VolumeLock(operation_id="r1", activity="restored", is_held=True)
+    locked = replace(placed_at("data", ("web", 1, "n1")), lock=lock)
     pending = replace(waiting("a"), pinned_node_id=None if mode.is_counted else NodeId("n1"))
     result = SchedulerPass(storage_node("n1", "ready"), web(mount, mode=mode), locked, pending)
     assert "volume data is being restored" in result.placements["a"]
-    partial = replace(locked, restore_id="", partly_restored_on=(NodeId("n1"),))
+    partial = replace(locked, lock=None, partly_restored_on=(NodeId("n1"),))
     result = SchedulerPass(storage_node("n1", "ready"), web(mount, mode=mode), partial, pending)
-    assert "a restore of volume data was interrupted" in result.placements["a"]
+    assert "restore of volume data was interrupted" in result.placements["a"]
 
 
 @pytest.mark.parametrize(
@@ -141,7 +143,7 @@ def test_storage_named_after_its_node_pins_its_slot(kind: MountKind, prefix: str
         used, locations=(), lost=(LostVolume(service_name="web", slot=1, node_name="n3"),)
     )
     assert (
-        f"skep volume restore {prefix}n3"
+        f"skep volume recover {prefix}n3"
         in SchedulerPass(*NODES[:2], db, lost, waiting("a")).placements["a"]
     )
 
@@ -378,9 +380,9 @@ def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
     volume = replace(placed_at("data"), lost=(lost,))
     explanation = (
         "no suitable node (volume data was lost with node n9: restore a backup with 'skep volume "
-        "restore data data.tar', use the files on a node that has rejoined with 'skep volume "
-        "restore data --existing --node n9', or start with an empty volume with 'skep volume "
-        "restore data --empty')"
+        "import data data.tar', use the files on a node that has rejoined with 'skep volume "
+        "recover data --existing --node n9', or start with an empty volume with 'skep volume "
+        "recover data --empty')"
     )
     result = SchedulerPass(*NODES, web(volume_mount()), volume, waiting("a"))
     assert result.placements == {"a": explanation}

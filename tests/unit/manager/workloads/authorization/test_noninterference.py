@@ -42,6 +42,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
     WatchRequest,
 )
+from skep.domain.messages.execution import ExecMessage, VolumeAction, VolumeRequest
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
 from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryScope
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
@@ -257,6 +258,10 @@ def every_call(role: Role) -> Iterator[tuple[str, Struct]]:
         kind = METHODS[method].request
         if method in changes:
             yield method, with_request_id(method.rpartition("/")[2], changes[method])
+            if method.endswith("/AccessVolume"):
+                # No controller runs here, so an export never reaches the node.
+                measure = VolumeRequest(volume="bank_data", action=VolumeAction.MEASURE)
+                yield method, ExecMessage(volume=measure)
         elif kind is GetRequest:
             known = {**refs(TASK_ID), "OneOff": RUN_ID}
             yield method, GetRequest(ref=known.get(method.partition("/Get")[2], "n1"))

@@ -238,7 +238,7 @@ def test_shared_volume_must_be_copied(world: World, is_removed: bool) -> None:
     if is_removed:
         world.remove_stack()
     message = world.reject(parse(MEMBERS, volume="{driver: shared}"))
-    assert "skep volume restore shop_data-1 data.tar" in message
+    assert "skep volume import shop_data-1 data.tar" in message
 
 
 @pytest.mark.parametrize("is_removed", [False, True])

@@ -1,4 +1,4 @@
-"""Tasks cannot use a volume during a restore or after a partial restore."""
+"""Tasks cannot use a volume during an import, or after one that was interrupted."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from skep.client import connect
-from skep.client.errors import ClientError, OutcomeUnknown
+from skep.client.errors import ClientError, OperationFailed
+from skep.domain import dumpfile
 from skep.domain.base import NodeId, VolumeId
 from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.files import RenewVolumeRequest
@@ -30,8 +31,8 @@ def unusable_reason(harness: Harness, name: str) -> str:
 
 
 @pytest.mark.parametrize("name", ["media", "lost"])
-@pytest.mark.parametrize("failure", ["client", "leader", "node", "disk"])
-def test_restore_that_fails_while_replacing_files_blocks_the_volume(
+@pytest.mark.parametrize("failure", ["leader", "node", "disk"])
+def test_import_that_fails_while_replacing_files_blocks_the_volume(
     name: str, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body(harness: Harness) -> None:
@@ -43,20 +44,18 @@ def test_restore_that_fails_while_replacing_files_blocks_the_volume(
         async with connect([M1], env=harness.env) as cluster:
             with monkeypatch.context() as patch:
                 patch.setattr(Echo, "end_input", replace_slowly)
-                restore = harness.env.spawn("restore", cluster.volumes.restore(name, [b"a"]))
+                restore = harness.env.spawn("restore", cluster.volumes.import_(name, [b"a"]))
                 await replacing.wait()
             outputs = harness.engine.echoes[-1]._outputs
-            if failure == "client":
-                restore.cancel()
-            elif failure == "leader":
-                await store.update(restores.unlock_all)
-                assert "was interrupted" in unusable_reason(harness, name)
+            if failure == "leader":
+                await harness.change_leader()
+                assert unusable_reason(harness, name)
                 outputs.put_nowait(ExecOutput(exit_code=0))
             elif failure == "node":
                 harness.runner.running.cancel_all()
             else:
                 outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
-            with pytest.raises((asyncio.CancelledError, OutcomeUnknown)):
+            with pytest.raises(OperationFailed, match="its files may be incomplete"):
                 await restore
             await asyncio.sleep(1.0)
             assert "was interrupted" in unusable_reason(harness, name)
@@ -67,16 +66,16 @@ def test_restore_that_fails_while_replacing_files_blocks_the_volume(
             with monkeypatch.context() as patch:
                 patch.setattr(Echo, "end_input", reject_archive)
                 with pytest.raises(ClientError, match="not an archive"):
-                    await cluster.volumes.restore(name, [b"a"])
+                    await cluster.volumes.import_(name, [b"a"])
             assert "was interrupted" in unusable_reason(harness, name)
-            await cluster.volumes.restore(name, [b"a"])
+            await cluster.volumes.import_(name, [b"a"])
             assert not unusable_reason(harness, name)
 
     run_scenario(body)
 
 
 @pytest.mark.parametrize("name", ["media", "data", "lost"])
-def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted(
+def test_a_partly_restored_volume_is_exported_only_after_its_files_are_accepted(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_halfway(echo: Echo) -> None:
@@ -85,16 +84,49 @@ def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted
     async def body(harness: Harness) -> None:
         async with connect([M1], env=harness.env) as cluster:
             monkeypatch.setattr(Echo, "end_input", fail_halfway)
-            with pytest.raises(OutcomeUnknown):
-                await cluster.volumes.restore(name, [b"a"], node="w1")
+            with pytest.raises(OperationFailed):
+                await cluster.volumes.import_(name, [b"a"], node="w1")
             await asyncio.sleep(1.0)
             started = len(harness.engine.echoes)
             with pytest.raises(ClientError, match=r"was interrupted.*--existing"):
-                await anext(cluster.volumes.backup(name, node="w1"))
+                await anext(cluster.volumes.export(name, node="w1"))
             assert len(harness.engine.echoes) == started
         accept = RenewVolumeRequest(request_id="r1", ref=name, accept_partial=True)
         view = await harness.execs[0].store.update(lambda tx: renew_volume(tx, accept))
         assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
+
+    run_scenario(body)
+
+
+def test_import_completes_if_its_client_leaves_after_the_upload(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def body(harness: Harness) -> None:
+        replacing = asyncio.Event()
+
+        async def replace_slowly(echo: Echo) -> None:
+            replacing.set()
+
+        monkeypatch.setattr(Echo, "end_input", replace_slowly)
+        async with connect([M1], env=harness.env) as cluster:
+            upload = harness.env.spawn("import", cluster.volumes.import_("media", [b"a"]))
+            await replacing.wait()
+            upload.cancel()
+            await asyncio.sleep(5.0)
+            assert unusable_reason(harness, "media") == "volume media is being imported"
+            harness.engine.echoes[-1]._outputs.put_nowait(ExecOutput(exit_code=0))
+            await asyncio.sleep(1.0)
+            assert not unusable_reason(harness, "media")
+
+    run_scenario(body)
+
+
+def test_dump_is_rejected_unless_a_service_can_load_it() -> None:
+    async def body(harness: Harness) -> None:
+        async with connect([M1], env=harness.env) as cluster:
+            with pytest.raises(ClientError, match=r"the file is a dump.*x-backup\.restore"):
+                await cluster.volumes.import_("media", [bytes([byte]) for byte in dumpfile.HEADER])
+        assert not harness.requests
 
     run_scenario(body)
 
@@ -109,13 +141,13 @@ def test_a_rejected_archive_leaves_the_volume_usable(monkeypatch: pytest.MonkeyP
     async def body(harness: Harness) -> None:
         async with connect([M1], env=harness.env) as cluster:
             with pytest.raises(ClientError, match="not an archive"):
-                await cluster.volumes.restore("media", [b"a"])
+                await cluster.volumes.import_("media", [b"a"])
         assert not unusable_reason(harness, "media")
 
     run_scenario(body)
 
 
-def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
+def test_an_upload_cannot_finish_after_a_leader_change(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     replaced: list[Echo] = []
@@ -128,12 +160,12 @@ def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
 
     async def body(harness: Harness) -> None:
         async def archive() -> AsyncIterator[bytes]:
-            yield b"a"
-            await harness.execs[0].store.update(restores.unlock_all)
+            yield bytes(512)
+            await harness.change_leader()
 
         async with connect([M1], env=harness.env) as cluster:
-            with pytest.raises(OutcomeUnknown, match="the leader changed"):
-                await cluster.volumes.restore("media", archive())
+            with pytest.raises(OperationFailed, match="the leader changed"):
+                await cluster.volumes.import_("media", archive())
         assert not replaced
         assert not unusable_reason(harness, "media")
 
@@ -151,11 +183,10 @@ def test_each_copy_of_local_volume_is_blocked_until_restored_or_node_removed() -
             id=volume_id,
             name="data",
             locations=locations,
-            restore_id="r",
             partly_restored_on=(w1, w2),
         )
     )
-    volume = restores.finish(tx, volume_id, "r", w2)
+    volume = restores.release(tx, next(iter(tx.all(Volume))), w2)
     assert "--node w1" in restores.unusable_reason(volume)
     assert not restores.incomplete_reason(volume, w2)
     lose_volumes(tx, node("w1"))

@@ -8,11 +8,11 @@ from skep.domain.base import NodeId, VolumeId
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
 from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
 from skep.errors import CallError
-from skep.manager.cluster.nodeproxy.volumes import candidate_nodes
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.workloads.resources.core.volume_access import candidate_nodes
 from tests.unit.manager.build import node, service
 
-RESTORE = VolumeRequest(volume="data", action=VolumeAction.RESTORE)
+RESTORE = VolumeRequest(volume="data", action=VolumeAction.IMPORT)
 
 
 def test_a_lost_volume_is_not_restored_over_the_files_of_other_slots() -> None:

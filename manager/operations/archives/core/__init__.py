@@ -1,0 +1,1 @@
+"""The pure steps of exports and imports."""

@@ -1,0 +1,226 @@
+"""The steps of an export. It has the state, the queue and the claims of a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from skep.domain.base import NodeId, replace
+from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.execution import VolumeAction, VolumeRequest
+from skep.domain.rows.backups import BackupRun, VolumeExport
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import (
+    Operation,
+    OperationClaim,
+    OperationKind,
+    OperationPhase,
+    OperationPriority,
+    WaitReason,
+)
+from skep.domain.spec.storage import BACKUP_LABEL
+from skep.errors import CallError
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import act_for
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core import queue, sources, steps
+from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
+from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.operations.backups.core.sources import NotReady
+from skep.manager.operations.core.step import NewId, Step, create
+from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.workloads.authorization.core.permissions import limited_user
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.volume_access import choose_node
+
+PHASES = tuple(phase for phase in steps.PHASES if phase is not OperationPhase.CHECKING)
+USE_FILES = "to export the files instead of a dump, use --files"
+
+IsConnected = Callable[[NodeId], bool]
+
+
+class Source(NamedTuple):
+    """The files that an export reads."""
+
+    volume: Volume
+    node: Node
+    copy: VolumeCopy | None
+    """Absent if no service uses the files, for example in an old copy."""
+
+    @property
+    def is_dump(self) -> bool:
+        """Whether the export runs a dump command."""
+        return self.copy is not None and bool(self.copy.spec.dump)
+
+
+def start_export(tx: Transaction, request: VolumeRequest, operation_id: str, new_id: NewId) -> None:
+    """Create an export. Raises CallError if it cannot work, or the caller may not start it."""
+    volume = find(tx, Volume, request.volume)
+    export = VolumeExport(volume_id=volume.id, requested_node=request.node, files=request.files)
+    operation = Operation(
+        id=operation_id,
+        kind=OperationKind.EXPORT,
+        subject=volume.name,
+        stack=volume.stack,
+        priority=OperationPriority.PROTECTIVE,
+        backup=BackupRun(volume=volume.name, export=export),
+    )
+    step = create(tx, operation, new_id)
+    source = select_source(tx, export, step.leader.is_connected)
+    _record_source(step, source)
+    if volume.lock is None:
+        _check_complete(source)
+    if source.copy is not None and source.is_dump:
+        service = source.copy.service
+        has_task = any(task.is_wanted for task in tx.tasks_of_service(service.id))
+        if service.is_stopped or not (has_task or service.spec.can_sleep or service.holds):
+            raise failed_precondition(f"{service.name} has no running task; {USE_FILES}")
+
+
+def get_export(run: BackupRun) -> VolumeExport:
+    """Return the part of a run that only an export has."""
+    assert run.export is not None, run.series_id
+    return run.export
+
+
+def select_source(view: View, export: VolumeExport, is_connected: IsConnected) -> Source:
+    """Return the files to export. Raises CallError if no ready node has them."""
+    volume = find(view, Volume, export.volume_id)
+    request = VolumeRequest(
+        volume=volume.id, action=VolumeAction.EXPORT, node=export.requested_node
+    )
+    node = choose_node(view, volume, request, is_connected)
+    return Source(volume, node, find_copy(view, export, node.id))
+
+
+def find_copy(view: View, export: VolumeExport, node_id: NodeId | None) -> VolumeCopy | None:
+    """Return the copy that services use on a node, with the `x-backup` that applies."""
+    volume = view.get(Volume, export.volume_id)
+    copy = None if volume is None else Coverage(view).find_copy(volume, node_id)
+    return copy._replace(spec=replace(copy.spec, dump="")) if copy and export.files else copy
+
+
+def plan(
+    view: View, source: Source, now_ns: int, is_connected: IsConnected
+) -> tuple[NodeId, BackupJob | None]:
+    """Return the node that sends the data and, for a dump, its job.
+
+    Raises:
+        BackupFailed: The data cannot be exported. `NotReady` means that it may be soon.
+        CallError: The files are incomplete.
+    """
+    _check_complete(source)
+    if source.copy is not None and source.is_dump:
+        node_id, job = sources.plan_job(view, source.copy, now_ns, is_connected)
+        return node_id, replace(job, action=BackupAction.EXPORT_DUMP)
+    if not is_connected(node_id := source.node.id):
+        name = source.node.name
+        raise NotReady(f"node {name} is not connected", WaitReason.NODE, name)
+    if source.copy is not None:
+        _check_hooks(view, source.copy)
+        sources.check_stop(view, source.copy, now_ns)
+    return node_id, None
+
+
+def _check_hooks(view: View, copy: VolumeCopy) -> None:
+    """Raise NotReady rather than skip commands that the running task's revision does not have."""
+    name, labels = copy.service.name, dict(copy.service.spec.labels)
+    task, hooks = sources.find_running(view, copy).get(name), ("before", "after")
+    is_expected = any(labels.get(BACKUP_LABEL + hook) for hook in hooks)
+    if is_expected and task is not None and not any(map(task.get_hook, hooks)):
+        message = (
+            f"{name} has x-backup commands, but no running task uses a revision that defines "
+            "them; wait for its update to finish, or roll it back"
+        )
+        raise NotReady(message, WaitReason.UPDATE, name)
+
+
+def _check_complete(source: Source) -> None:
+    if reason := incomplete_reason(source.volume, source.node.id):
+        raise failed_precondition(reason)
+
+
+def _record_source(step: Step[BackupRun], source: Source) -> None:
+    """Raise CallError unless the author may use the `x-backup` of a source."""
+    tx, copy = step.tx, source.copy
+    user = limited_user(tx, act_for(Transaction(tx, tx.now_ns), step.operation.author))
+    if user is not None and copy is not None:
+        sources.check_copy(tx, user, copy)
+    export = replace(get_export(step.state), is_dump=source.is_dump)
+    service = "" if copy is None else copy.service.name
+    step.update(export=export, service=service, node_id=source.node.id)
+
+
+def advance(step: Step[BackupRun]) -> None:
+    """Start a queued export if it can start. Its job takes all later steps."""
+    if step.phase is not OperationPhase.QUEUED:
+        return
+    tx, is_connected, copy = step.tx, step.leader.is_connected, None
+    if wait := queue.find_wait(tx, step.state, step.operation):
+        steps.wait_in_queue(step, wait)
+        return
+    volume = find(tx, Volume, get_export(step.state).volume_id)
+    try:
+        source = select_source(tx, get_export(step.state), is_connected)
+        copy = source.copy
+        _record_source(step, source)
+        node_id, _ = plan(tx, source, tx.now_ns, is_connected)
+    except (BackupFailed, CallError) as problem:
+        wanted = _list_claims(tx, volume, copy, step.state.node_id)
+        if error := steps.wait_until_ready(step, copy, wanted, problem):
+            is_dump = copy is not None and copy.spec.dump
+            step.finish(f"{error}; {USE_FILES}" if is_dump else error)
+        return
+    steps.start(step, copy, _list_claims(tx, volume, copy, node_id), node_id)
+
+
+def _list_claims(
+    view: View, volume: Volume, copy: VolumeCopy | None, node_id: NodeId | None
+) -> list[OperationClaim]:
+    if copy is None:
+        return steps.list_volume_claims(view, volume, (node_id,))
+    return steps.list_claims(view, copy, (node_id,))
+
+
+def needs_client(step: Step[BackupRun]) -> bool:
+    """Return whether an export still has data to send."""
+    return step.phase is not OperationPhase.REVERTING and not get_export(step.state).is_sent
+
+
+def record_sent(step: Step[BackupRun], had_writer: bool) -> None:
+    """Record that the client has all data, and whether a task could write to it meanwhile."""
+    step.update(export=replace(get_export(step.state), is_sent=True))
+    if had_writer:
+        step.write(warning="the files are possibly inconsistent, because a task was using them")
+
+
+def finish(step: Step[BackupRun], failure: BackupFailed | None = None) -> None:
+    """End an export. `failure` is that of an `after` command."""
+    operation = step.operation
+    is_done = get_export(step.state).is_sent or failure is not None
+    errors = operation.error or ("" if is_done else "it was interrupted"), str(failure or "")
+    warnings = operation.warning, steps.describe_pending_hooks(step.state)
+    step.finish("; ".join(filter(None, errors)), "; ".join(filter(None, warnings)))
+
+
+def fail(step: Step[BackupRun], error: str) -> None:
+    """End an export with an error, after undoing its steps if possible."""
+    if step.phase in (OperationPhase.QUEUED, OperationPhase.REVERTING):
+        finish(step, BackupFailed(error))
+    else:
+        steps.revert(step, error)
+
+
+def cancel(step: Step[BackupRun], force: bool) -> None:
+    """Cancel an export. With `force`, its services restart without their `after` commands."""
+    if get_export(step.state).is_sent and not force:
+        raise failed_precondition(
+            f"the {step.operation.title} has already sent all data; to skip its 'after' "
+            "commands, use --force"
+        )
+    is_queued = step.phase is OperationPhase.QUEUED
+    steps.revert(step, f"canceled by {step.operation.canceled_by}")
+    if is_queued or force:
+        finish(step)

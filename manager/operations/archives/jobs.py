@@ -1,0 +1,153 @@
+"""The jobs of exports and imports, which connect the operation's client to a node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from skep.domain.base import NodeId, TaskId, replace
+from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.execution import ExecStreamRequest, VolumeAction, VolumeJob
+from skep.domain.rows.backups import BackupRun
+from skep.domain.rows.operations import OperationPhase
+from skep.domain.rows.restores import Restore
+from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.explain.text import printable
+from skep.manager.database.store.core.authors import act_for, is_limited
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.archives.core import exports, imports
+from skep.manager.operations.backups.adapters.backend import create_context
+from skep.manager.operations.backups.capture import VolumeCapture
+from skep.manager.operations.backups.core import sources
+from skep.manager.operations.backups.core import steps as backup_steps
+from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT
+from skep.manager.operations.driver import CLIENT_LOST, Job
+from skep.manager.operations.restores import jobs as restore_jobs
+from skep.manager.operations.restores.core import steps as restore_steps
+from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.workloads.resources.core.volume_access import build_job
+
+
+class NodeRejected(BackupFailed):
+    """The node reports that it has changed no files."""
+
+
+async def run_export(job: Job[BackupRun]) -> None:
+    """Send the data between the `before` and `after` commands, or undo an earlier job."""
+    context, export = create_context(job.execs, job.term), exports.get_export(job.state)
+    find_copy = partial(exports.find_copy, context.view, export, job.state.node_id)
+    capture = VolumeCapture(context, job, find_copy)
+    if job.operation.phase is not OperationPhase.REVERTING:
+        attempt_id = context.env.ids.new_id()
+        if not await job.commit(lambda step: backup_steps.begin_attempt(step, attempt_id)):
+            return
+        try:
+            had_writer = await _send(job, capture)
+        except (BackupFailed, CallError) as error:
+            await job.commit(partial(exports.fail, error=_describe(job, error)))
+            return
+        await job.commit(lambda step: exports.record_sent(step, had_writer))
+    failure = await capture.release()
+    await job.commit(lambda step: exports.finish(step, failure))
+
+
+async def _send(job: Job[BackupRun], capture: VolumeCapture) -> bool:
+    """Send the data, and return whether a task could write to the files meanwhile."""
+    context = capture.context
+    view, is_connected = context.view, context.backend.is_connected
+    source = exports.select_source(view, exports.get_export(job.state), is_connected)
+    node_id, dump = exports.plan(view, source, context.store.wall_ns, is_connected)
+    if source.is_dump != exports.get_export(job.state).is_dump:
+        raise BackupFailed("the service's x-backup has changed; run the command again")
+    copy, is_confined = source.copy, _is_confined(job)
+    if copy is None:
+        await job.commit(lambda step: step.enter(OperationPhase.COPYING))
+    else:
+        await capture.quiesce(copy, node_id)
+    if dump is not None:
+        dump = replace(dump, is_confined=dump.is_confined or is_confined)
+        await capture.read(copy, node_id, _transfer(job, node_id, dump))
+        return False
+    started_at_ns = context.store.wall_ns
+    had_writer = copy is not None and sources.has_writer(view, copy, started_at_ns)
+    files = build_job(source.volume, VolumeAction.EXPORT, is_confined=is_confined)
+    await capture.read(copy, node_id, _transfer(job, node_id, files))
+    return had_writer or (copy is not None and sources.has_writer(view, copy, started_at_ns))
+
+
+async def import_files(job: Job[Restore]) -> None:
+    """Replace a volume's files with the client's archive."""
+    part, node_id = job.state.parts[0], job.state.node_id
+    assert node_id is not None, job.operation.id
+    try:
+        volume = get_volume(job.execs.store.tables, part)
+        files = build_job(volume, VolumeAction.IMPORT, is_confined=_is_confined(job))
+        before_end = partial(job.commit, imports.start_replacing)
+        await _transfer(job, node_id, replace(files, engine=part.engine), before_end)
+    except (BackupFailed, CallError) as error:
+        message, is_unchanged = _describe(job, error), isinstance(error, NodeRejected)
+        await job.commit(lambda step: imports.fail(step, message, is_unchanged=is_unchanged))
+    else:
+        await job.commit(imports.complete)
+
+
+async def load_dump(job: Job[Restore]) -> None:
+    """Load the client's dump into the isolated run of a restore."""
+    assert job.state.node_id is not None, job.operation.id
+    if not await job.commit(restore_steps.start_load):
+        return
+    result = restore_steps.JobResult()
+    try:
+        load = restore_jobs.build_job(job.execs.store.tables, job.operation, job.state)
+        await _transfer(job, job.state.node_id, replace(load, action=BackupAction.IMPORT_DUMP))
+    except (BackupFailed, CallError) as error:
+        result = restore_steps.JobResult(error=_describe(job, error))
+    await job.commit(lambda step: restore_steps.record_result(step, result))
+
+
+def _is_confined(job: Job[Any]) -> bool:
+    return is_limited(act_for(Transaction(job.execs.store.tables, 0), job.operation.author))
+
+
+def _describe(job: Job[Any], error: BackupFailed | CallError) -> str:
+    """Return the operation's error. Only its client gets the output of a failed command."""
+    if isinstance(error, CallError):
+        return error.message
+    if (link := job.execs.clients.get(job.operation.id)) is not None:
+        link.detail = error.detail
+    return str(error)
+
+
+async def _transfer(
+    job: Job[Any],
+    node_id: NodeId,
+    work: VolumeJob | BackupJob,
+    before_end: Callable[[], Awaitable[None]] | None = None,
+) -> None:
+    """Connect the client to a node until the node has finished. Raises BackupFailed."""
+    execs = job.execs
+    link, sessions = execs.clients.get(job.operation.id), execs.leader.dispatcher
+    if link is None or sessions is None:
+        raise BackupFailed(CLIENT_LOST)
+    link.before_end, link.on_progress = before_end, partial(setattr, job, "done_bytes")
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id())
+    if isinstance(work, VolumeJob):
+        request = replace(request, volume=work)
+    else:
+        task_id = work.task_id or TaskId("")
+        request = replace(request, backup=work, task_id=task_id, is_confined=work.is_confined)
+    name = node_name(execs.store.tables, node_id)
+    try:
+        running = execs.run_on_node(link, node_id, request, sessions)
+        await execs.env.clock.within(JOB_LIMIT_S, running)
+    except TimeoutError:
+        raise BackupFailed(f"timed out after {JOB_LIMIT_S / 3600:g} hours") from None
+    except (Rejected, StreamBroken):
+        raise BackupFailed(f"lost the connection to the client or to node {name}") from None
+    except CallError as error:
+        message = printable(error.message[:MESSAGE_LIMIT]) or "the transfer failed"
+        failure = NodeRejected if error.code is Code.FAILED_PRECONDITION else BackupFailed
+        raise failure(message, printable(link.detail)) from None

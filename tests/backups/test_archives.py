@@ -1,0 +1,123 @@
+"""Exports and imports with `dump` and `stop`, on real clusters."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from skep.client import OperationFailed
+from skep.domain import dumpfile
+from skep.domain.rows.operations import OperationKind, OperationPhase
+from tests.backups.conftest import MakeCluster
+from tests.support.local_cluster import LocalCluster, eventually
+
+WITHIN_S = 120.0
+ORDERS = "/srv/data/orders"
+# The database writes this file only when it shuts down.
+DATABASE = (
+    "rm -f /srv/data/clean; trap 'touch /srv/data/clean; exit' TERM; while :; do sleep 0.1; done"
+)
+DUMP = {"dump": f"cat {ORDERS}", "restore": f"cat > {ORDERS}"}
+HOOKS = {name: f"echo {name} >> /srv/data/hooks" for name in ("before", "after")}
+
+
+class Shop:
+    """A stack with one service and one volume."""
+
+    def __init__(self, cluster: LocalCluster, directory: Path, **backup: Any) -> None:
+        self.cluster, self.name = cluster, f"shop{len(cluster.sdk.stacks.list())}"
+        self.volume, self.service = f"{self.name}_data", f"{self.name}_db"
+        self.file = directory / "export"
+        command, volumes = ["sh", "-c", DATABASE], ["data:/srv/data"]
+        services = {"db": {"command": command, "volumes": volumes, "x-backup": backup}}
+        stack = directory / "stack.yml"
+        stack.write_text(json.dumps({"services": services, "volumes": {"data": {}}}))
+        cluster.skep("stack", "deploy", "-c", str(stack), self.name, within_s=WITHIN_S)
+
+    def transfer(self, command: str, *flags: str, code: int = 0) -> str:
+        words = "volume", command, self.volume, str(self.file), *flags
+        result = self.cluster.run(*words, within_s=WITHIN_S)
+        assert result.returncode == code, result.stderr
+        return result.stderr
+
+    def task(self) -> dict[str, Any]:
+        return eventually(lambda: self.cluster.running(self.service), WITHIN_S)[0]
+
+    def shell(self, line: str) -> str:
+        return self.cluster.skep("exec", self.task()["id"], "--", "sh", "-ec", line).strip()
+
+    def list_files(self) -> list[str]:
+        with tarfile.open(self.file) as archive:
+            return archive.getnames()
+
+
+def test_dump_is_exported_and_loaded(cluster: LocalCluster, tmp_path: Path) -> None:
+    shop = Shop(cluster, tmp_path, **DUMP, **HOOKS)
+    digest = shop.shell(f"head -c 5000000 /dev/urandom > {ORDERS}; sha256sum {ORDERS}")
+    task_id = shop.task()["id"]
+    assert f"as a dump of {shop.service}" in shop.transfer("export")
+    assert (shop.task()["id"], shop.shell("cat /srv/data/hooks")) == (task_id, "before\nafter")
+    dump = shop.file.read_bytes()
+    assert dump.startswith(dumpfile.HEADER)
+
+    shop.shell(f"echo current > {ORDERS}")
+    shop.file.write_bytes(dump[:-1000])
+    assert "the dump is truncated" in shop.transfer("import", code=5)
+    assert shop.shell(f"cat {ORDERS}") == "current"
+    shop.file.write_bytes(dump)
+    shop.transfer("import")
+    assert shop.shell(f"sha256sum {ORDERS}; ls /srv/data | grep hooks || true") == digest
+
+    shop.shell(f"mv {ORDERS} /srv/data/moved")
+    assert "No such file" in shop.transfer("export", "--overwrite", code=5)
+    assert shop.file.read_bytes() == dump
+    cluster.skep("stack", "stop", shop.name, within_s=WITHIN_S)
+    assert "use --files" in shop.transfer("export", "--overwrite", code=5)
+    assert "as a tar archive" in shop.transfer("export", "--overwrite", "--files")
+    assert "./moved" in shop.list_files()
+
+
+def test_stop_applies_to_export_and_import(cluster: LocalCluster, tmp_path: Path) -> None:
+    shop = Shop(cluster, tmp_path, stop=True, **HOOKS)
+    shop.shell(f"echo saved > {ORDERS}")
+    assert "inconsistent" not in shop.transfer("export")
+    assert "./clean" in shop.list_files()
+    assert shop.shell(f"echo current > {ORDERS}; cat /srv/data/hooks") == "before\nafter"
+    shop.transfer("import")
+    assert shop.shell(f"cat {ORDERS} /srv/data/hooks") == "saved\nbefore"
+
+
+@pytest.mark.parametrize("ending", ["closed", "canceled"])
+def test_abandoned_export_restarts_the_service(
+    cluster: LocalCluster, tmp_path: Path, ending: str
+) -> None:
+    shop, operations = Shop(cluster, tmp_path, stop=True, **HOOKS), cluster.sdk.operations
+    shop.shell(f"head -c 300000000 /dev/zero > {ORDERS}")
+    chunks = cluster.sdk.volumes.export(shop.volume)
+    next(chunks)
+    (export,) = (row for row in operations.list() if row.kind is OperationKind.EXPORT)
+    assert not cluster.running(shop.service)
+    if ending == "canceled":
+        operations.cancel(export.id)
+        with pytest.raises(OperationFailed, match="canceled by"):
+            sum(map(len, chunks))
+    chunks.close()
+    eventually(lambda: operations.get(export.id).is_finished, WITHIN_S)
+    outcome = OperationPhase.CANCELED if ending == "canceled" else OperationPhase.FAILED
+    assert operations.get(export.id).phase is outcome
+    assert shop.shell(f"rm {ORDERS}; cat /srv/data/hooks") == "before\nafter"
+
+
+def test_dump_replaces_a_lost_volume(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    shop = Shop(make_cluster(workers=2), tmp_path, **DUMP)
+    shop.shell(f"echo saved > {ORDERS}")
+    shop.transfer("export")
+    node = shop.task()["node"]
+    shop.cluster.kill(node)
+    shop.cluster.skep("node", "rm", "--force", node, within_s=WITHIN_S)
+    shop.transfer("import")
+    assert shop.shell(f"cat {ORDERS}") == "saved"
