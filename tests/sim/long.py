@@ -1,7 +1,8 @@
 """Run the simulator with many more seeds than the test suite uses.
 
 python -m tests.sim.long [--minutes N] [--seed0 N] [--scenario NAME]
-                                                    default: all scenarios, then --ablations
+                                                    default: all scenarios, then --ablations,
+                                                    then tests.sim.operations.table
 python -m tests.sim.long --ablations                disable each safeguard and print the first
                                                     failing seed, where the sim suite starts
 python -m tests.sim.long --scenario NAME --seed N   replay one seed
@@ -84,6 +85,7 @@ SCENARIOS = {
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "budgets": "tests.sim.scenarios.budgets:budgets",
     "claims": "tests.sim.scenarios.claims:claims",
+    "operation-storm": "tests.sim.scenarios.operation_storm:operation_storm",
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",
@@ -217,6 +219,7 @@ def main() -> int:
         failures = run_for(names, args.minutes, seed0)
         if args.scenario is None:
             failures += run_ablations()
+            failures += importlib.import_module("tests.sim.operations.table").run_table()
         return min(failures, 1)
     for name in names:
         try:

@@ -19,10 +19,13 @@ from unittest import mock
 
 import pytest
 
+from skep.domain.rows.operations import OperationKind
 from tests.sim.ablations import cluster as ablations
 from tests.sim.ablations.cluster import ABLATIONS
 from tests.sim.environment.world import simulate
 from tests.sim.long import scenario
+from tests.sim.operations import table
+from tests.sim.operations.starters import list_kinds
 
 pytestmark = pytest.mark.sim
 
@@ -53,10 +56,12 @@ def _quiet() -> None:
 
 
 def _run(job: Job) -> int | str | None:
-    """Return the first failing seed of an ablation, or the trace hash of a simulation."""
+    """Return the first failing seed of an ablation, the failed cells, or a simulation's hash."""
     name, argument = job
     if name == "ablation":
         return ablations.find_failing_seed(argument)
+    if name == "operation":
+        return table.run_covering_cells(OperationKind(argument))
     return simulate(name, scenario(name), argument).digest
 
 
@@ -230,6 +235,19 @@ def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None
 def test_random_claims_neither_conflict_nor_deadlock(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
+    jobs[job].result()
+
+
+@pytest.mark.parametrize("job", [("operation", kind.value) for kind in list_kinds()], ids=_name)
+def test_actions_during_an_operation_wait_fail_or_work(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    failures = jobs[job].result()
+    assert not failures, f"{failures}\nreplay: python -m {table.__name__} CELL"
+
+
+@pytest.mark.parametrize("job", _jobs_for("operation-storm", 1), ids=_name)
+def test_random_operations_end_truthfully(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 

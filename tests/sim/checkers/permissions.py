@@ -92,7 +92,7 @@ class PermissionChecker:
         author = None if term is not None else _find_author(tx, caller)
         for old, new in rows:
             if old is None and isinstance(new, Operation):
-                self._restore_authors[new.id] = author
+                self._restore_authors[new.id] = self._restore_authors.get(new.parent_id, author)
             elif old is None and isinstance(new, Service) and new.one_off and author is None:
                 self._grant_to_watcher(tx, new)
                 # The run of a restore may have only what the requester could grant now.
@@ -112,8 +112,10 @@ class PermissionChecker:
 
     def _accept_restored(self, tables: View) -> None:
         """Accept all specs in a database restored from a backup, because their authors are
-        unknown.
+        unknown. Only an admin can restore a cluster, which starts its recovery.
         """
+        admin = Identity(cluster_id=CLUSTER, role=Role.ADMIN, name="restorer")
+        self._restore_authors |= {row.id: admin for row in tables.all(Operation) if row.recovery}
         for row in (*tables.all(Revision), *tables.all(StackRevision)):
             stack = self._find_stack(tables, row) or ""
             for spec in _list_new_specs(None, row):

@@ -39,7 +39,7 @@ EDGES = {
 }
 ACTIVE_STATES = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 COMPLETED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
-USER_METHODS = ("UpdateService", "RollbackService", "DeployStack", "AbortService")
+USER_METHODS = ("UpdateService", "RollbackService", "DeployStack", "AbortService", "RestartStack")
 
 
 @dataclass
@@ -410,7 +410,7 @@ class UpdateChecker:
         if is_restarted or (ready and self._moves_stop_first(service, node, old)):
             floor.is_armed = False
             return
-        if service.hold_reason(old.slot):
+        if service.hold_reason(old.slot) or service.is_stopped:
             self._floors[service.id].is_armed = False
             return
         self._check_stopped(service, old, tables, new.updated_at_ns)

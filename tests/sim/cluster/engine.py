@@ -8,7 +8,7 @@ under a shim. Each incarnation of the agent uses it through a `FakeEngine`, whic
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
 
@@ -93,7 +93,7 @@ class EngineHost:
 
     `on_start` and `on_signal` notify the checkers. `has_namespace` returns whether a task's network
     namespace exists. Scenarios replace `is_ready` and `is_leader` to script the results of a live
-    task's `READY_CHECK` and `LEADER_CHECK`.
+    task's `READY_CHECK` and `LEADER_CHECK`. `execute` models any command that is run in a task.
     """
 
     world: World
@@ -106,6 +106,9 @@ class EngineHost:
     behavior: TaskBehavior = field(default_factory=TaskBehavior)
     is_ready: Callable[[Assignment], bool] = lambda _: True
     is_leader: Callable[[Assignment], bool] = lambda _: False
+    execute: Callable[[Assignment], Awaitable[Execution]] | None = None
+    ends_runs: bool = True
+    """Whether the tasks of jobs and one-off runs exit by themselves."""
     _tasks: dict[TaskId, _Process] = field(default_factory=dict)
     _busy: dict[TaskId, float] = field(default_factory=dict)
     _calls: dict[Callable[[], None], bool] = field(default_factory=dict)
@@ -227,7 +230,7 @@ class EngineHost:
         self._schedule_crash(task_id)
         if bad is not None:
             self._schedule_release_failure(task_id, task, bad)
-        elif task.assignment.task.run:
+        elif task.assignment.task.run and self.ends_runs:
             # A job's task does its work and exits.
             self.world.after(self.rng.uniform(*WORK_S), lambda: self._end(task_id, 0, ""))
 
@@ -455,7 +458,10 @@ class FakeEngine:
         raise Rejected("tasks of this engine write nothing")
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> Execution:
-        raise Rejected("nothing else can be run in tasks of this engine")
+        task = self._host.find(task_id)
+        if self._host.execute is None or task is None or task.state is not ExistingState.RUNNING:
+            raise Rejected("nothing else can be run in this task")
+        return await self._host.execute(task.assignment)
 
     async def close(self) -> None:
         await self._network.close()

@@ -28,7 +28,7 @@ def back_up(cluster: SimCluster) -> Database:
     return loader.finish(leader.store.version)
 
 
-async def restore(cluster: SimCluster, backup: ClusterBackup, survivor: Worker) -> None:
+async def restore(cluster: SimCluster, backup: ClusterBackup, survivor: Worker | None) -> None:
     """Start a new cluster from a backup, with empty state on all machines except `survivor`.
 
     `survivor` is a machine of the old cluster that keeps running its tasks. It must be isolated.
@@ -44,12 +44,13 @@ async def restore(cluster: SimCluster, backup: ClusterBackup, survivor: Worker) 
         process.crash(is_power_lost=True)
         _replace_disk(process)
     data = cluster.checker.data
-    data.note_lost(survivor.name)
     cluster.checker = ClusterChecker(world)
     cluster.checker.data = data
     cluster.managers.clear()
-    cluster.workers.remove(survivor)
-    cluster.outsiders.append(survivor)
+    if survivor is not None:
+        data.note_lost(survivor.name)
+        cluster.workers.remove(survivor)
+        cluster.outsiders.append(survivor)
     database = build_database(backup, CLUSTER, BLOCK, backup.database.wall_ns)
     for process in managers:
         main, process.main = process.main, None

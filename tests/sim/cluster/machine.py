@@ -47,7 +47,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import ImageResolver
-from skep.worker.requests.exec import ReadQueue, WorkOnVolume
+from skep.worker.requests.exec import Install, ReadQueue, StartBackupJob, WorkOnVolume
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
@@ -140,6 +140,8 @@ class Worker:
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
         self.read_queue: ReadQueue | None = None
         self.work_on_volume: WorkOnVolume | None = None
+        self.start_backup_job: StartBackupJob | None = None
+        self.install: Install | None = None
         self.read_cpu_ns: Callable[[TaskMachine], int | None] = lambda _: None
         self.read_router: Callable[[tuple[ServiceId, ...]], RouterCounters | None] = lambda _: None
         self.overlay: Overlay | None = None
@@ -234,6 +236,8 @@ class Worker:
                 on_directive=on_directive,
                 queues=self.read_queue,
                 volumes=self.work_on_volume,
+                backups=self.start_backup_job,
+                install=self.install,
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
             first_of(died),

@@ -1,0 +1,61 @@
+"""Operations of all kinds are started and canceled at random, under all kinds of faults.
+
+No task may start without its data, every outcome must match what the machines did, and once the
+faults are healed, every operation must end and leave nothing behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from skep.client.errors import ClientError
+from skep.domain.rows.nodes import Availability
+from tests.sim.cluster.cluster import MANAGERS, calm_plane, make_nemesis
+from tests.sim.cluster.engine import TaskBehavior
+from tests.sim.environment.world import World
+from tests.sim.operations.scene import TARGETS, Scene, open_scene
+from tests.sim.operations.starters import back_up_all, get_starter, list_kinds
+from tests.sim.scenarios.claims import wait_for_operations
+
+STORM_S = 45.0
+# A phase may wait half an hour for a task that a fault has kept from starting.
+ENDED_WITHIN_S = 2000.0
+
+
+async def operation_storm(world: World) -> None:
+    """Run the storm, heal the cluster, and wait for the operations that are left."""
+    async with open_scene(world, managers=MANAGERS, is_calm=False) as scene:
+        await back_up_all(scene)
+        nemesis, requests = make_nemesis(scene.cluster), list[asyncio.Task[None]]()
+        faults, rng = scene.spawn(nemesis.run(STORM_S)), world.rng("operations")
+        while not faults.done():
+            requests.append(scene.spawn(_act(scene, len(requests))))
+            await asyncio.sleep(rng.uniform(0.0, 2.0))
+        nemesis.heal()
+        for worker in scene.cluster.workers:
+            worker.host.behavior = TaskBehavior()
+            calm_plane(worker.plane_behavior)
+        await asyncio.gather(*requests)
+        await wait_for_operations(scene.cluster, ENDED_WITHIN_S)
+        await world.eventually(
+            "operations leave nothing behind", lambda: not scene.find_leftover(), within_s=60.0
+        )
+
+
+async def _act(scene: Scene, number: int) -> None:
+    rng, client = scene.world.rng(f"request {number}"), scene.client
+    names, draw = [worker.name for worker in scene.cluster.workers], rng.random()
+    with contextlib.suppress(ClientError):
+        if draw < 0.15:
+            await client.nodes.update(rng.choice(names), availability=Availability.ACTIVE)
+        elif draw < 0.3:
+            if operations := await client.operations.list():
+                await client.operations.cancel(rng.choice(operations).id)
+        else:
+            starters = (get_starter(kind) for kind in list_kinds())
+            starter = rng.choice([starter for starter in starters if not starter.replaces_cluster])
+            target = rng.choice(TARGETS)
+            home = scene.machines.homes[target.volume].machine
+            target = target._replace(node=home, spare=rng.choice(sorted({*names} - {home})))
+            scene.watch(await starter.start(scene, target))
