@@ -67,7 +67,7 @@ class Moves(ResourceClient):
             ignore_budget: Stop tasks even if that exceeds a disruption budget.
 
         Returns:
-            The new moves, and for each node that has any, the evacuation that is their parent.
+            The new moves, and the evacuation of each node that cannot be drained at once.
 
         Raises:
             NotFound: A node does not exist.

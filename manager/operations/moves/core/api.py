@@ -30,7 +30,8 @@ def move_volumes(
     """Start moving one volume, or all volumes that services need on the nodes to drain.
 
     Returns:
-        The new moves, and an evacuation for each node that has or is receiving volumes.
+        The new moves, and an evacuation for each node that has volumes to move, or that another
+        operation is using.
 
     Raises:
         CallError: A volume or node does not exist, or a volume cannot move. Nothing is started.
@@ -75,7 +76,7 @@ def _evacuate(tx: Transaction, request: MoveVolumesRequest, new_id: NewId) -> li
             node_id=node.id, overwrite=request.overwrite, ignore_budget=request.ignore_budget
         )
         moves = creation.list_needed_moves(tx, node, state)
-        if not (moves or evacuation.list_incoming(tx, node.id)):
+        if not (moves or claims.is_taken(tx, claims.on_node(node.id, exclusive=True))):
             evacuation.drain(tx, node, ignore_budget=request.ignore_budget)
             continue
         row = Operation(

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from skep.domain.base import NodeId, replace
-from skep.domain.rows.moves import Evacuation, VolumeMove
+from skep.domain.base import replace
+from skep.domain.rows.moves import Evacuation
 from skep.domain.rows.nodes import Availability, Node
-from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.operations import OperationPhase
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_children, list_states
@@ -28,9 +28,8 @@ def advance(step: Step[Evacuation]) -> None:
         step.wait(claims.wait_for(current, step.operation))
     elif failed := [move for move in moves if move.phase is not OperationPhase.COMPLETED]:
         fail(step, f"the {failed[0].title} did not complete")
-    elif incoming := list_incoming(step.tx, step.state.node_id):
-        step.wait(claims.wait_for(incoming[0], step.operation))
-    else:
+    elif step.claim([claims.on_node(step.state.node_id, exclusive=True)]):
+        # No other operation relies on the node now, or is bringing a volume to it.
         _drain_if_empty(step)
 
 
@@ -38,21 +37,13 @@ def _drain_if_empty(step: Step[Evacuation]) -> None:
     tx, node = step.tx, find(step.tx, Node, step.state.node_id)
     excluded = {state.node_id for _, state in list_states(tx, Evacuation)}
     moves = creation.list_needed_moves(tx, node, step.state)
+    if moves:
+        step.claim([claims.on_node(node.id)])
     for move in moves:
         creation.start_move(tx, creation.choose_target(tx, move, excluded), step.new_id, step.id)
     if not moves:
         drain(tx, node, ignore_budget=step.state.ignore_budget)
         step.finish()
-
-
-def list_incoming(tx: Transaction, node_id: NodeId) -> list[Operation]:
-    """Return the moves that are bringing volumes to a node.
-
-    A move that is waiting for its claims may be waiting for the evacuation, and fails once the node
-    is drained.
-    """
-    moves = list_states(tx, VolumeMove)
-    return [row for row, move in moves if move.target_id == node_id and row.is_admitted]
 
 
 def fail(step: Step[Evacuation], reason: str) -> None:
