@@ -372,6 +372,8 @@ async def test_one_owner_cannot_occupy_all_slots(leader: Leader) -> None:
     volumes = {job.volume for job in leader.backend.jobs}
     assert len(volumes) == queue.RUNS_LIMIT
     assert volumes & {"c", "d"}
+    await asyncio.sleep(2 * HOUR_S)
+    assert len(leader.backups) == 5
 
 
 @with_leader
