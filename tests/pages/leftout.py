@@ -36,6 +36,8 @@ LEFT_OUT = {
     ("moving-volumes.md", "*"): MOVES,
     ("cli.md", "skep volume move *"): MOVES,
     ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
+    ("long-running-operations.md", "skep operation ls"): MOVES,
+    ("restore.md", "skep operation ls --all"): MOVES,
     ("canary.md", "*"): "requires routers: tests/traffic/test_canary.py runs these commands",
     ("scale-to-zero.md", "*"): "tests/traffic/test_sleep.py deploys a stack that sleeps sooner",
     ("storage.md", "gluster *"): GLUSTER,

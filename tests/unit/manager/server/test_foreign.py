@@ -100,7 +100,7 @@ def test_authorization_precedes_decoding_and_denials_are_audited(tmp_path: Path)
                 response = await call(
                     admin, f"{USERS_SERVICE}/ListAuditEntries", ListAuditEntriesRequest()
                 )
-                denied = [entry for entry in response.entries if entry.refusal]
+                denied = [entry for entry in response.entries if entry.denial_reason]
                 if denied:
                     break
                 await asyncio.sleep(0.05)
