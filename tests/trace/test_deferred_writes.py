@@ -67,7 +67,9 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
 
 def audited(stage: Stage) -> list[tuple[str, str, bool]]:
     entries = stage.store.tables.all(AuditEntry)
-    return [(row.caller, row.call.removeprefix("deferred/"), bool(row.denial_reason)) for row in entries]
+    return [
+        (row.caller, row.call.removeprefix("deferred/"), bool(row.denial_reason)) for row in entries
+    ]
 
 
 def gated(**changes: Any) -> StackSpec:

@@ -58,11 +58,14 @@ def find_derived(view: View, ref: str) -> Operation | None:
 
 
 def describe_cancellation(operation: Operation) -> str:
-    """Return the command that ends a drain or a release."""
-    if operation.kind is OperationKind.DRAIN:
-        return f"skep node update {operation.subject} --availability active"
+    """Return why a drain or a release cannot be canceled, and what to do instead."""
+    if operation.phase is OperationPhase.REVERTING:
+        return f"the {operation.title} is already being rolled back"
     group = "stack" if operation.id.startswith(_STACK) else "service"
-    return f"skep {group} rollback {operation.subject}"
+    command = f"skep {group} rollback {operation.subject}"
+    if operation.kind is OperationKind.DRAIN:
+        command = f"skep node update {operation.subject} --availability active"
+    return f"a {operation.kind.value} cannot be canceled, but it can be reverted: {command}"
 
 
 def _describe_drain(view: View, node: Node) -> Operation:
