@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.rows.operations import Operation, OperationClaim, OperationPriority
+from skep.domain.rows.operations import Operation, OperationClaim, OperationKind, OperationPriority
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations import transitions
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.claims import ClaimQueue
 from skep.manager.operations.core.step import Step
+from skep.manager.operations.driver import Driver
 from skep.manager.operations.registry import get_driver
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers import operations as checks
@@ -81,6 +83,10 @@ def _find_job_while_queued(step: Step[Any]) -> object:
     return get_driver(step.operation.kind).find_job(step)
 
 
+def _get_driver_without_client(kind: OperationKind) -> Driver[Any]:
+    return dataclasses.replace(get_driver(kind), needs_client=lambda _: False)
+
+
 _STUCK = checks.UNFINISHED, checks.DEADLOCK
 CLAIMS = {
     "conflicting claims exclude each other": _without(
@@ -136,6 +142,9 @@ CLAIMS = {
     ),
     "an operation runs jobs only with its claims": _without(
         transitions, "find_job", _find_job_while_queued, WITHOUT_CLAIMS
+    ),
+    "an operation fails when it has lost the client that it needs": _without(
+        transitions, "get_driver", _get_driver_without_client, *_STUCK
     ),
     "the writes of a failed step are discarded": _without(
         Step, "within", lambda step, tx: step, HALF_A_STEP

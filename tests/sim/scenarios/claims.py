@@ -62,6 +62,8 @@ class _Stage:
     stall: OperationWait | None = None
     child_claims: tuple[OperationClaim, ...] = ()
     fails: bool = False
+    needs_client: bool = False
+    """Whether it waits for data from a client, which never comes."""
 
 
 class _Script:
@@ -76,6 +78,7 @@ class _Script:
             fail=self._fail,
             cancel=lambda step, force: step.finish("canceled"),
             find_job=self._check_claims,
+            needs_client=lambda step: self._draw_stage(step).needs_client,
         )
 
     def _draw_stage(self, step: Step[Any]) -> _Stage:
@@ -92,7 +95,7 @@ class _Script:
             return _Stage(claims, stall=rng.choice(STALLS))
         if draw < 0.35:
             return _Stage(claims if rng.random() < 0.5 else (), child_claims=claims)
-        return _Stage(claims, rng.randrange(SECOND_NS), fails=draw > 0.95)
+        return _Stage(claims, rng.randrange(SECOND_NS), fails=draw > 0.95, needs_client=draw > 0.98)
 
     def _check_claims(self, step: Step[Any]) -> None:
         if not all(claim.is_granted for claim in step.operation.claims):
@@ -104,7 +107,7 @@ class _Script:
         if not step.claim(stage.claims) or self._wait_for_child(step, stage):
             return
         step.wait(stage.stall if self.is_stalling else None)
-        if step.operation.waiting_for or step.elapsed_ns < stage.duration_ns:
+        if step.operation.waiting_for or stage.needs_client or step.elapsed_ns < stage.duration_ns:
             return
         if stage.fails:
             step.write(warning="half done")
