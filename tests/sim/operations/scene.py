@@ -97,6 +97,7 @@ class Scene:
 
     def __init__(self, world: World, *, managers: int, is_calm: bool) -> None:
         self.world = world
+        self.is_calm = is_calm
         self.cluster = SimCluster(world, managers=managers, workers=3)
         self.machines = Machines(self.cluster, is_calm=is_calm)
         self.specs: dict[str, ServiceSpec] = {}

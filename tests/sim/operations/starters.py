@@ -218,7 +218,8 @@ async def _rebalance(scene: Scene, target: Target) -> Started:
     def has_effect(operation: Operation) -> bool:
         assert operation.rebalance is not None
         starts, moves = scene.machines.starts, operation.rebalance.latest
-        running = {row.task.id for row in scene.list_processes(WEB)}
+        # With faults, the old task may be on a node that cannot be told to stop it.
+        running = {row.task.id for row in scene.list_processes(WEB) if scene.is_calm}
         return all(
             starts.get(move.replacement_id or "") == move.destination
             and move.task_id not in running
