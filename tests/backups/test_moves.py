@@ -137,6 +137,14 @@ def test_foreign_files_and_missing_space_fail_before_the_stop(cluster: LocalClus
     assert (db.node(), db.events()) == (db.source, ["start"])
 
 
+def test_each_old_copy_on_the_same_node_is_really_deleted(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "twice")
+    for source, target in ((db.source, db.target), (db.target, db.source), (db.source, db.target)):
+        cluster.skep("volume", "move", db.volume, target)
+        cluster.skep("volume", "rm", db.volume, "--old-copy", source, "--force")
+        assert not db.directory(source).exists()
+
+
 def start_endless_final_pass(cluster: LocalCluster, db: StatefulService) -> str:
     with db.delay_exit():
         move = cluster.sdk.moves.start(db.volume, db.target)

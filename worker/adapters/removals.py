@@ -25,7 +25,7 @@ INITIAL_DELAY_S, MAX_DELAY_S = 0.5, 30.0
 
 def _deletion_report(volume: RemovedVolume) -> VolumeDeleted:
     """Build the deletion report for a volume."""
-    return VolumeDeleted(id=volume.id, engine=volume.engine)
+    return VolumeDeleted(id=volume.id, engine=volume.engine, requested_at_ns=volume.requested_at_ns)
 
 
 class VolumeRemovals:

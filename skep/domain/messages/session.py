@@ -126,6 +126,8 @@ class VolumeDeleted(Struct, frozen=True, kw_only=True):
     id: VolumeId
     engine: str = ""
     problem: str = ""
+    requested_at_ns: int = 0
+    """That of the `RemovedVolume`."""
 
 
 class WorkerMessage(Struct, frozen=True, kw_only=True):

@@ -184,6 +184,8 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     """Whether the volume was removed by a deployer. If so, admin-only engine volumes are not
     deleted.
     """
+    requested_at_ns: int = 0
+    """Tells the deletions of one volume apart. A node can have several copies of it over time."""
 
 
 class Machine(Struct, frozen=True, kw_only=True):

@@ -233,7 +233,9 @@ class Agent:
             )
             await _send(stream, session.WorkerMessage(image=response))
         for volume in message.directive.removed_volumes if message.directive else ():
-            deleted = session.VolumeDeleted(id=volume.id, engine=volume.engine)
+            deleted = session.VolumeDeleted(
+                id=volume.id, engine=volume.engine, requested_at_ns=volume.requested_at_ns
+            )
             await _send(stream, session.WorkerMessage(volume=deleted))
 
     async def _send_heartbeats(self, stream: Stream, period_s: float) -> None:

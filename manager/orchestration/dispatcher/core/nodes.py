@@ -303,14 +303,14 @@ def record_volume_deletion(tx: Transaction, node_id: NodeId, deleted: VolumeDele
     Other nodes that share the engine must not repeat the deletion, because a new volume with the
     same name may exist by then.
     """
-    key = (deleted.id, deleted.engine)
+    key = (deleted.id, deleted.engine, deleted.requested_at_ns)
     for node in nodes_sharing_engine(tx, node_id, deleted.engine):
         remaining = tuple(
             replace(volume, problem=deleted.problem[:PROBLEM_LIMIT])
-            if (volume.id, volume.engine) == key
+            if (volume.id, volume.engine, volume.requested_at_ns) == key
             else volume
             for volume in node.removed_volumes
-            if (volume.id, volume.engine) != key or deleted.problem
+            if (volume.id, volume.engine, volume.requested_at_ns) != key or deleted.problem
         )
         if remaining != node.removed_volumes:
             tx.update(replace(node, removed_volumes=remaining))

@@ -191,6 +191,7 @@ def _delete_data(
             engine=place.engine,
             owner=row.owner,
             is_confined=is_limited(tx.caller),
+            requested_at_ns=tx.now_ns,
         )
         for node in nodes_sharing_engine(tx, place.node_id, place.engine):
             removed.setdefault(node.id, {})[place.engine] = entry
