@@ -47,22 +47,42 @@ def list_derived(view: View) -> Iterator[Operation]:
 
 
 def find_derived(view: View, ref: str) -> Operation | None:
-    """Return the latest drain or release with this ID, even if it has finished."""
+    """Return the drain or release with this ID, even if it has finished.
+
+    A release's ID ends with its revision, so that it never reports the outcome of a later release.
+    """
     if ref.startswith(_DRAIN) and (node := view.named(Node, ref.removeprefix(_DRAIN))):
         return _describe_drain(view, node)
-    if ref.startswith(_STACK) and (stack := view.named(Stack, ref.removeprefix(_STACK))):
-        return _describe_stack(view, stack) if stack.update else None
-    if ref.startswith(_SERVICE) and (service := view.named(Service, ref.removeprefix(_SERVICE))):
-        return _describe_service(view, service) if service.update else None
-    return None
+    name, _, number = ref.rpartition(".")
+    stack = view.named(Stack, name.removeprefix(_STACK)) if name.startswith(_STACK) else None
+    service = (
+        view.named(Service, name.removeprefix(_SERVICE)) if name.startswith(_SERVICE) else None
+    )
+    if stack is not None and stack.update is not None:
+        latest, update = _describe_stack(view, stack), (stack.update.revision, stack.update.state)
+    elif service is not None and service.update is not None:
+        latest = _describe_service(view, service)
+        update = service.update.revision, service.update.state
+    else:
+        return None
+    revision, state = update
+    if latest.id == ref:
+        return latest
+    if number not in map(str, range(revision)):
+        return None
+    error = "it was rolled back" if state.is_rollback else f"revision {revision} has replaced it"
+    earlier = Operation(id=ref, kind=latest.kind, subject=latest.subject, stack=latest.stack)
+    return replace(earlier, phase=OperationPhase.CANCELED, error=error)
 
 
-def describe_cancellation(operation: Operation) -> str:
+def describe_cancellation(view: View, operation: Operation) -> str:
     """Return why a drain or a release cannot be canceled, and what to do instead."""
     if operation.phase is OperationPhase.REVERTING:
         return f"the {operation.title} is already being rolled back"
-    group = "stack" if operation.id.startswith(_STACK) else "service"
-    command = f"skep {group} rollback {operation.subject}"
+    stack = view.named(Stack, operation.subject) if operation.id.startswith(_STACK) else None
+    if stack is not None and stack.update is not None and stack.update.base_revision is None:
+        return f"the {operation.title} has no earlier release to return to; deploy a fix instead"
+    command = f"skep {'stack' if stack else 'service'} rollback {operation.subject}"
     if operation.kind is OperationKind.DRAIN:
         command = f"skep node update {operation.subject} --availability active"
     return f"a {operation.kind.value} cannot be canceled, but it can be reverted: {command}"
@@ -83,7 +103,7 @@ def _describe_stack(view: View, stack: Stack) -> Operation:
     assert update is not None, stack.id
     services = filter(None, (view.named(Service, change.name) for change in update.services))
     release = Operation(
-        id=f"{_STACK}{stack.name}",
+        id=f"{_STACK}{stack.name}.{update.revision}",
         kind=OperationKind.RELEASE,
         subject=stack.name,
         stack=stack.name,
@@ -97,17 +117,17 @@ def _describe_stack(view: View, stack: Stack) -> Operation:
 def _describe_service(view: View, service: Service) -> Operation:
     update = service.update
     assert update is not None, service.id
+    revisions = view.revisions_of(service.id)
     release = Operation(
-        id=f"{_SERVICE}{service.name}",
+        id=f"{_SERVICE}{service.name}.{update.revision}",
         kind=OperationKind.RELEASE,
         subject=service.name,
         stack=stack_name(view, service),
+        author=next((row.author for row in revisions if row.number == update.revision), ""),
         created_at_ns=update.started_at_ns,
         waiting_for=_find_release_wait([service], update.message),
     )
-    is_done = update.is_requested and update.state is UpdateState.ROLLBACK_COMPLETED
-    state = UpdateState.COMPLETED if is_done else update.state
-    return _with_outcome(release, state, update.message)
+    return _with_outcome(release, update.state, update.message)
 
 
 def _find_release_wait(services: list[Service], message: str) -> OperationWait:

@@ -14,7 +14,7 @@ from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 
 STACK = "services: {web: {command: %s}}"
-RELEASE = "release-stack-shop"
+RELEASE = "release-stack-shop.2"
 
 
 def start_release(shell: Shell) -> None:
@@ -41,6 +41,19 @@ def test_waiting_for_a_release_that_is_rolled_back_fails(shell: Shell) -> None:
     shell.cluster.agents.script("shop_web", Exit(code=1), command="v2")
     assert shell.skep(f"operation wait {RELEASE}") == 5
     assert "rolled back" in shell.err
+
+
+def test_a_release_does_not_take_the_outcome_of_its_rollback(shell: Shell) -> None:
+    start_release(shell)
+    assert shell.skep("stack rollback shop") == 0, shell.err
+    assert shell.skep(f"operation wait {RELEASE}") == 5
+
+
+def test_a_first_release_is_not_advised_to_roll_back(shell: Shell) -> None:
+    shell.cluster.agents.script("shop_web", Hold())
+    assert shell.skep("stack deploy shop -d -c", shell.file(STACK % "v1")) == 0, shell.err
+    assert shell.skep("operation cancel release-stack-shop.1") == 5
+    assert "no earlier release" in shell.err
 
 
 def test_a_drain_is_listed_until_its_tasks_have_left(shell: Shell) -> None:
