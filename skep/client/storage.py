@@ -443,7 +443,7 @@ class Volumes(ResourceClient):
         *,
         node: str = "",
         files: bool = False,
-        progress: Callable[[Operation], object] | None = None,
+        progress: Callable[[Operation | None], object] | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Stream a volume's files as a tar archive or, if its service has a dump command, a dump.
 
@@ -455,7 +455,7 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             node: The node to read from. Required if several nodes have separate copies.
             files: Export the files even if there is a dump command. This needs no running task.
-            progress: Called with the operation when it was created, and when its phase changes.
+            progress: Called with the operation when it changes, or with None if no manager responds.
                 `backup.export.is_dump` says what it exports.
 
         Yields:
@@ -485,7 +485,7 @@ class Volumes(ResourceClient):
         data: AsyncIterable[bytes] | Iterable[bytes],
         *,
         node: str = "",
-        progress: Callable[[Operation], object] | None = None,
+        progress: Callable[[Operation | None], object] | None = None,
     ) -> Operation:
         """Replace a volume's data with a tar archive or an exported dump, and wait for the result.
 
@@ -498,7 +498,7 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             data: Consecutive chunks of the file.
             node: The node to import on. Required if several nodes have separate copies.
-            progress: Called with the operation when it was created, and when its phase changes.
+            progress: Called with the operation when it changes, or with None if no manager responds.
 
         Returns:
             The completed operation.
@@ -507,6 +507,7 @@ class Volumes(ResourceClient):
             NotFound: The volume or the node does not exist.
             FailedPrecondition: The volume is in use or is a bind mount, no suitable node is ready,
                 `node` is required, or no service can load the dump.
+            InvalidArgument: The file is compressed.
             OperationFailed: The file is invalid, or the import was interrupted or canceled.
         """
         request = VolumeRequest(volume=ref, action=VolumeAction.IMPORT, node=node)

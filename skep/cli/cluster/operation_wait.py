@@ -12,6 +12,8 @@ from skep.domain.rows.operations import Operation
 from skep.explain.operations import describe_progress, display_id
 from skep.explain.text import printable
 
+UNREACHABLE = "no manager responds; still waiting"
+
 
 async def follow(  # noqa: PLR0913
     cluster: Cluster,
@@ -36,7 +38,7 @@ async def follow(  # noqa: PLR0913
 
     async def report(current: Operation | None) -> None:
         if current is None:
-            progress.update(f"{printable(operation.title)}: no manager responds; still waiting")
+            progress.update(f"{printable(operation.title)}: {UNREACHABLE}")
             return
         for line in list_results(current):
             if line not in printed:

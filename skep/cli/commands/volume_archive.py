@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import BinaryIO
 
 from skep.cli.cluster import operation_wait, session
@@ -15,6 +15,7 @@ from skep.cli.commands.volume import note_lost
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import VolumeExportOptions, VolumeImportOptions
 from skep.cli.terminal import output
+from skep.cli.terminal.streams import read_chunks
 from skep.client import Cluster
 from skep.domain.rows.operations import Operation
 from skep.explain.operations import describe_progress, display_id
@@ -31,7 +32,10 @@ class _Reporter:
         self.operation: Operation | None = None
         self._progress = output.Progress()
 
-    def update(self, operation: Operation) -> None:
+    def update(self, operation: Operation | None) -> None:
+        if operation is None:
+            self._progress.update(operation_wait.UNREACHABLE)
+            return
         self.operation = operation
         if not operation.is_finished:
             self._progress.update(describe_progress(operation))
@@ -43,10 +47,11 @@ class _Reporter:
         except asyncio.CancelledError:
             self._progress.done()
             if (operation := self.operation) is not None:
-                output.note(
-                    f"the {printable(operation.title)} is undone unless all data was transferred; "
-                    f"follow it with 'skep operation wait {display_id(operation)}'"
-                )
+                raise Failure(
+                    f"interrupted; the {printable(operation.title)} is undone unless all data was "
+                    f"transferred; follow it with 'skep operation wait {display_id(operation)}'",
+                    Exit.INTERRUPTED,
+                ) from None
             raise
         finally:
             self._progress.done()
@@ -82,7 +87,7 @@ def export(options: VolumeExportOptions) -> None:
 def import_(options: VolumeImportOptions) -> None:
     """Replace a volume's data with a tar archive or an exported dump."""
 
-    async def script(cluster: Cluster, chunks: Iterable[bytes]) -> None:
+    async def script(cluster: Cluster, chunks: AsyncIterator[bytes]) -> None:
         reporter = _Reporter()
         with reporter.reporting():
             operation = await cluster.volumes.import_(
@@ -93,7 +98,7 @@ def import_(options: VolumeImportOptions) -> None:
 
     try:
         with _open_input(options.file) as file:
-            chunks = iter(lambda: file.read(READ_BYTES), b"")
+            chunks = read_chunks(file.fileno(), READ_BYTES)
             session.run(options, lambda cluster: script(cluster, chunks))
     except OSError as error:
         raise Failure(f"{options.file}: {error.strerror}", Exit.USAGE) from None

@@ -58,12 +58,16 @@ def terminal_size() -> TerminalSize:
     return TerminalSize(rows=size.lines, columns=size.columns)
 
 
-async def read_stdin() -> AsyncIterator[bytes]:
+def read_stdin() -> AsyncIterator[bytes]:
     """Yield the data on stdin, which may be a terminal, a pipe or a file."""
-    fd = sys.stdin.fileno()
+    return read_chunks(sys.stdin.fileno(), INPUT_BYTES)
+
+
+async def read_chunks(fd: int, size_bytes: int) -> AsyncIterator[bytes]:
+    """Yield the data of a file descriptor, without blocking the event loop while it is idle."""
     while True:
         await _wait_ready(fd, for_writing=False)
-        if not (data := os.read(fd, INPUT_BYTES)):
+        if not (data := os.read(fd, size_bytes)):
             return
         yield data
 
