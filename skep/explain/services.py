@@ -300,7 +300,10 @@ def _sleep_findings(inputs: DiagnosisInput) -> Iterator[Observation]:
 
 def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:
     reason = "" if inputs.service.is_stopped else inputs.service.hold_reason()
-    advice = "its tasks start automatically afterward"
+    advice = (
+        "its tasks start automatically afterward; if 'skep operation ls' shows that the operation "
+        f"is waiting for a lost node, run 'skep service recover {inputs.name}'"
+    )
     return [Observation(subject="on hold", message=reason, advice=advice)] if reason else []
 
 

@@ -151,6 +151,12 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
     export = replace(get_export(step.state), is_dump=source.is_dump)
     service = "" if copy is None else copy.service.name
     step.update(export=export, service=service, node_id=source.node.id)
+    if (old_copy := source.volume.old_copy_on(source.node.id)) and old_copy.is_partial:
+        step.write(
+            warning=f"the copy on {source.node.name} is incomplete, because a move, restore or "
+            "import was interrupted; files that it had replaced are in a directory named "
+            ".skep-restore-* next to the volume's directory"
+        )
 
 
 def advance(step: Step[BackupRun]) -> None:

@@ -126,11 +126,13 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
         key=lambda node: node.name,
     )
     if not candidates:
-        subject = (
-            f"node {request.node} is not ready or does not have"
-            if request.node
-            else "no ready node has"
-        )
+        name = find(view, Node, target_id).name if target_id else ""
+        if target_id and volume.old_copy_on(target_id) and request.action is VolumeAction.IMPORT:
+            raise failed_precondition(
+                f"node {name} has only an old copy of volume {volume.name!r}, which no service "
+                "uses; import without --node to replace the current data"
+            )
+        subject = f"node {name} is not ready or does not have" if name else "no ready node has"
         raise failed_precondition(f"{subject} the files of volume {volume.name!r}")
     if len(candidates) > 1 and node_ids and not is_lost:
         names = ", ".join(node.name for node in candidates)
