@@ -187,7 +187,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "Sample": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,
     "ExecOutput": {
-        # A chunk of a file or backup, or a task's entire process list.
+        "operation_id": WORD,  # A chunk of a file or backup, or a task's entire process list.
         "data": Budget(length=_LARGE, reject_excess=True),
         "problem": TEXT,
     },

@@ -102,9 +102,10 @@ class Transfer:
     async def _receive(self, opened: execution.Execution) -> ExecOutput:
         """Report changes of the operation, and return the next other message."""
         while (output := await execution.receive_output(opened.stream)).operation_id:
-            self._operation_id = output.operation_id
+            # The first ID is from the leader. Later messages may come from a node.
+            self._operation_id = self._operation_id or output.operation_id
             if self.progress is not None:
-                operation = await Operations(self.caller).get(output.operation_id)
+                operation = await Operations(self.caller).get(self._operation_id)
                 if inspect.isawaitable(result := self.progress(operation)):
                     await result
         return output

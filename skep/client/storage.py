@@ -455,7 +455,7 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             node: The node to read from. Required if several nodes have separate copies.
             files: Export the files even if there is a dump command. This needs no running task.
-            progress: Called with the operation when it changes, or with None if no manager responds.
+            progress: Called with the changed operation, or with None if no manager responds.
                 `backup.export.is_dump` says what it exports.
 
         Yields:
@@ -498,7 +498,7 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             data: Consecutive chunks of the file.
             node: The node to import on. Required if several nodes have separate copies.
-            progress: Called with the operation when it changes, or with None if no manager responds.
+            progress: Called with the changed operation, or with None if no manager responds.
 
         Returns:
             The completed operation.

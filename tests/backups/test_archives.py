@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
 import json
+import os
 import tarfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +113,29 @@ def test_abandoned_export_restarts_the_service(
     outcome = OperationPhase.CANCELED if ending == "canceled" else OperationPhase.FAILED
     assert operations.get(export.id).phase is outcome
     assert shop.shell(f"rm {ORDERS}; cat /srv/data/hooks") == "before\nafter"
+
+
+def test_import_ends_while_its_input_is_idle(cluster: LocalCluster, tmp_path: Path) -> None:
+    shop, operations = Shop(cluster, tmp_path, stop=True), cluster.sdk.operations
+    shop.shell(f"echo current > {ORDERS}")
+    shop.transfer("export")
+    archive, task_id = shop.file.read_bytes(), shop.task()["id"]
+    shop.file.write_bytes(gzip.compress(archive))
+    assert "is compressed" in shop.transfer("import", code=2)
+    assert shop.task()["id"] == task_id
+    shop.file.unlink()
+    os.mkfifo(shop.file)
+    with ThreadPoolExecutor() as pool:
+        command = pool.submit(shop.transfer, "import", code=5)
+        with shop.file.open("wb", buffering=0) as pipe:
+            pipe.write(archive[:1024])
+            phase = OperationPhase.COPYING
+            (row,) = eventually(
+                lambda: [r for r in operations.list() if r.phase is phase], WITHIN_S
+            )
+            operations.cancel(row.id)
+            assert "canceled by" in command.result(WITHIN_S)
+    assert shop.shell(f"cat {ORDERS}") == "current"
 
 
 def test_dump_replaces_a_lost_volume(make_cluster: MakeCluster, tmp_path: Path) -> None:

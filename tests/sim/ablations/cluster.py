@@ -316,7 +316,7 @@ ABLATIONS = {
     "worker syncs before reporting": Ablation(_worker_sync, "outages", range(5), ("run again",)),
     # A reconcile pass plans against the same state that it writes to.
     "plan in transaction": Ablation(
-        _plan_in_transaction, "calm", range(3, 23), ("AssertionError",)
+        _plan_in_transaction, "calm", range(3, 23), ("AssertionError", "does not match revision")
     ),
     # The old task keeps running until the new one is healthy.
     "start first": Ablation(_start_first, "calm", range(10), ("stops serving",)),

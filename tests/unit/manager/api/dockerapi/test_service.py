@@ -14,6 +14,7 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, RegistryId, TaskId, VolumeId, replace
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.session import VolumeDeleted
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     Cluster,
     Network,
@@ -347,7 +348,8 @@ def test_volume_removal_waits_for_file_deletion() -> None:
         removing = bench.env.spawn("removing", bench.request("DELETE", "/volumes/data"))
         await bench.env.clock.sleep(1.0)
         assert not removing.done()
-        deleted = VolumeDeleted(id=volume.id)
+        (removed,) = (item for row in bench.store.tables.all(Node) for item in row.removed_volumes)
+        deleted = VolumeDeleted(id=volume.id, requested_at_ns=removed.requested_at_ns)
         await bench.store.update(
             partial(record_volume_deletion, node_id=NodeId("n1"), deleted=deleted)
         )

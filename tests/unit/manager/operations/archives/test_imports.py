@@ -161,7 +161,8 @@ def test_an_upload_cannot_finish_after_a_leader_change(
     async def body(harness: Harness) -> None:
         async def archive() -> AsyncIterator[bytes]:
             yield bytes(512)
-            await harness.change_leader()
+            # The client stops reading its input when the stream ends.
+            await asyncio.shield(harness.env.spawn("election", harness.change_leader()))
 
         async with connect([M1], env=harness.env) as cluster:
             with pytest.raises(OperationFailed, match="the leader changed"):

@@ -124,7 +124,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "ServiceCounters": {MATCHED: "service_id", VALIDATED: "requests", NESTED: "buckets"},
     "BucketCounts": {MATCHED: "revision bucket", VALIDATED: "requests errors latencies"},
     "PathStatus": {SCALAR: "state", MATCHED: "identity"},
-    "VolumeDeleted": {MATCHED: "id engine", BOUNDED: "problem"},
+    "VolumeDeleted": {MATCHED: "id engine requested_at_ns", BOUNDED: "problem"},
     "LogMessage": {NESTED: "header page"},
     "LogsHeader": {MATCHED: "format cluster_id node_id stream_id"},
     "LogPage": {MATCHED: "task_id", RELAYED: "position problem is_last", NESTED: "lines"},
@@ -140,7 +140,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "ExecWorkerMessage": {NESTED: "header output"},
     "ExecHeader": {MATCHED: "format cluster_id node_id stream_id"},
     "ExecOutput": {
-        RELAYED: "stream data exit_code problem is_partial is_end acknowledged is_port_closed",
+        RELAYED: "stream data exit_code problem is_partial is_end acknowledged is_port_closed "
+        "operation_id",
         NESTED: "usage push",
     },
     "UsageReport": {RELAYED: "wall_ns time_ns cpus", NESTED: "usage"},

@@ -359,7 +359,10 @@ def test_all_nodes_with_files_of_removed_volume_delete_them() -> None:
         "n3": [DOCKER],
         "n4": [],
     }
-    deleted = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER)
+    at_ns = max(
+        item.requested_at_ns for row in store.tables.all(Node) for item in row.removed_volumes
+    )
+    deleted = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER, requested_at_ns=at_ns)
     store.transact(
         lambda tx: record_volume_deletion(tx, NodeId("n1"), replace(deleted, problem="in use"))
     )
