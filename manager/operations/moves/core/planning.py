@@ -118,7 +118,7 @@ def find_node_problem(view: View, move: VolumeMove) -> str:
         if node.availability is Availability.PAUSE:
             return f"node {node.name} is paused, so tasks could not restart there after a failure"
         if peer_port(node.description) is None:
-            return f"node {node.name} does not support volume moves; upgrade it"
+            return f"node {node.name} does not accept transfers from other nodes"
     return ""
 
 
