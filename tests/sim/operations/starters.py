@@ -105,14 +105,16 @@ async def _back_up(scene: Scene, target: Target) -> Started:
 
 
 async def _start_transfer(
-    scene: Scene, transfer: Callable[[Callable[[Operation], None]], Awaitable[object]]
+    scene: Scene, transfer: Callable[[Callable[[Operation | None], None]], Awaitable[object]]
 ) -> Operation:
     """Return the operation of an export or import, and leave the transfer running."""
     created: asyncio.Future[Operation] = asyncio.Future()
 
     async def run() -> None:
         try:
-            await transfer(lambda row: None if created.done() else created.set_result(row))
+            await transfer(
+                lambda row: None if created.done() or not row else created.set_result(row)
+            )
         except ClientError as error:
             if not created.done():
                 created.set_exception(error)
@@ -124,7 +126,7 @@ async def _start_transfer(
 async def _export(scene: Scene, target: Target) -> Started:
     chunks: list[bytes] = []
 
-    async def download(progress: Callable[[Operation], None]) -> None:
+    async def download(progress: Callable[[Operation | None], None]) -> None:
         async for chunk in scene.client.volumes.export(target.volume, progress=progress):
             chunks.append(chunk)
 
