@@ -118,7 +118,7 @@ def fail(step: Step[VolumeMove], reason: str) -> None:
         copy = volume.old_copy_on(move.target_id)
         if copy is not None and copy.is_partial:
             delete_old_copy(tx, volume, copy)
-    step.finish(reason)
+    step.finish(f"the data was not moved: {reason}")
 
 
 def cancel(step: Step[VolumeMove], force: bool) -> None:
