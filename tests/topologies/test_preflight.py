@@ -83,6 +83,8 @@ def test_init_rejects_an_unusable_machine(topology: Topology) -> None:
     assert "the web UI will not work" in warnings
     assert "we recommend a mesh" in warnings
     assert "skep-ing" in m1.configure("ip -br link")
+    # The kernel reports the carrier of a new link up to a second late.
+    eventually(lambda: "NO-CARRIER,BROADCAST,MULTICAST,UP,LOWER_UP" not in m1.shell(STATE), SOON_S)
     check_rejected(m1, "init", "--mesh", saying="cannot be switched")
 
 

@@ -74,13 +74,14 @@ def test_restart_does_not_hold_a_serving_router(topology: Topology) -> None:
     node = topology.add_server("m1")
     serve_site(topology, node)
     pid = node.shell(f"echo {ROUTER_PID}")
+    holds = node.read_log("skep-netproxy").count("connections=held")
     for unit in ("netproxy", "agent", "manager"):
         node.shell(f"systemctl restart skep-{unit}")
         deadline = time.monotonic() + 6
         while time.monotonic() < deadline:
             assert request(topology, node) == 0, unit
     assert node.shell(f"echo {ROUTER_PID}") == pid
-    assert "connections=held" not in node.read_log("skep-netproxy")
+    assert node.read_log("skep-netproxy").count("connections=held") == holds
 
     node.skep("service", "update", "--force", "ingress")
     assert request(topology, node, timeout_s=10) == 0
