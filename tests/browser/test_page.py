@@ -59,6 +59,8 @@ def test_blue_green_release_is_promoted(page: Browser, shared: LocalCluster) -> 
         page.click("Promote", "dialog button")
         eventually(lambda: shared.sdk.services.get("store").is_converged, 60)
         assert shared.sdk.services.get("store").service.revision == 2
+        # The service's page would log a failed request once the service is removed.
+        page.click("Overview")
     finally:
         shared.skep("service", "rm", "store")
 

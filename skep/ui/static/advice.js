@@ -27,14 +27,14 @@ function control(live, { name, ref: target, arguments: pairs }, may, ref) {
 }
 
 /** Renders a finding about `ref`, with a button for each suggested action that is listed in `may`. */
-export function finding(live, { about, what, advice = "", actions = [] }, may, ref) {
+export function finding(live, { subject, message, advice = "", actions = [] }, may, ref) {
   const buttons = actions.map((suggested) => control(live, suggested, may, ref));
   const available = buttons.filter(Boolean);
   return el(
     "div",
     { class: "finding" },
-    el("strong", {}, about),
-    el("p", {}, what),
+    el("strong", {}, subject),
+    el("p", {}, message),
     advice ? el("p", { class: "advice" }, advice) : null,
     available.length ? el("div", { class: "buttons" }, available) : null,
   );
