@@ -23,6 +23,7 @@ from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
 from skep.domain.messages.paths import PATHS_LIMIT
 from skep.domain.messages.preflight import CHECKS_LIMIT
 from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
+from skep.domain.rows.copies import REPORTED_COPIES_LIMIT
 from skep.domain.rows.datapaths import CHECKED_PATHS_LIMIT, REPORTED_FAILURES_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
@@ -155,6 +156,21 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ServiceCounters": {"service_id": WORD, "buckets": Budget(items=64, total=10_000)},
     "BucketCounts": {"latencies": Budget(items=32)},
     "PathStatus": {"identity": WORD},
+    # Never truncated: a copy that is missing from the report counts as lost.
+    "CopyReport": {
+        "engine": WORD,
+        "copies": Budget(items=REPORTED_COPIES_LIMIT, reject_excess=True),
+    },
+    "LocalCopy": {
+        "name": TEXT,
+        "engine": WORD,
+        "id": WORD,
+        "foreign_user": WORD,
+        "directory": TEXT,
+        "live_directory": TEXT,
+        "backup_ids": Budget(length=1 * KIB, items=16, total=16 * REPORTED_COPIES_LIMIT),
+    },
+    "CopyWriter": {"service_id": WORD, "service_name": WORD, "image": WORD},
     "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
     "LogsHeader": _HEADER,
     "LogPage": {

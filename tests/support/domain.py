@@ -48,6 +48,7 @@ from skep.domain.messages import (
 )
 from skep.domain.rows import (
     analysis,
+    copies,
     datapaths,
     holds,
     moves,
@@ -92,6 +93,7 @@ MODULES = (
     upgrades,
     operations,
     rebalance,
+    copies,
     datapaths,
     mesh,
     preflight,

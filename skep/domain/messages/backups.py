@@ -7,6 +7,7 @@ import enum
 from skep.domain.base import NodeId, Pairs, Struct, TaskId, lookup, redacted_repr
 from skep.domain.messages.peers import PeerLink
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
+from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import Node
 
 RESTIC_ATTRIBUTE = "backups.restic"
@@ -68,6 +69,8 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """The engine that has the volume. Only STAGE creates a missing volume."""
     is_confined: bool = False
     """Whether the job runs with a deployer's permissions."""
+    copy: ExpectedCopy | None = None
+    """If set, the job fails unless the node has this copy."""
     repository: Repository | None = None
     snapshot_id: str = ""
     """The snapshot to restore or, when saving, the latest good snapshot."""
@@ -87,6 +90,8 @@ class BackupResult(Struct, frozen=True, kw_only=True):
     snapshot_id: str = ""
     size_bytes: int = 0
     file_count: int = 0
+    copy_id: str = ""
+    """The ID of the copy that the job has read or written, if it is node-local."""
     kept_path: str = ""
     """For COMMIT, the directory on the node with the previous files, if any were kept."""
 

@@ -13,6 +13,7 @@ from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.peers import PeerLink, StoreJob
+from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.spec.autoscale import QueueSpec
 
 EXEC_FORMAT = 2
@@ -156,6 +157,8 @@ class VolumeJob(Struct, frozen=True, kw_only=True):
     """Whether the caller is a deployer. Deployers may not use engine volumes that grant host
     access.
     """
+    copy: ExpectedCopy | None = None
+    """If set, the job fails unless the node has this copy."""
     transfer: VolumeTransfer | None = None
     """If set, the node performs this step of a move instead of `action`."""
 

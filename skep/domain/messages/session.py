@@ -24,6 +24,7 @@ from skep.domain.messages.livemetrics import (
 )
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.paths import PathRequest, PathResponse
+from skep.domain.rows.copies import CopyReport, ExpectedCopy
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import StorageDirective
@@ -140,6 +141,7 @@ class WorkerMessage(Struct, frozen=True, kw_only=True):
     volume: VolumeDeleted | None = None
     paths: PathResponse | None = None
     metrics: MetricsResponse | None = None
+    copies: CopyReport | None = None
 
 
 class RegisterResponse(Struct, frozen=True, kw_only=True):
@@ -183,6 +185,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """
     host_paths: tuple[HostPath, ...] = ()
     """The bind mount sources that the worker verifies or creates. Their nodes are omitted."""
+    copies: tuple[ExpectedCopy, ...] = ()
+    """The copies of the task's local storage that the leader has recorded on the node."""
     staggers_kills: bool = False
     """Whether the leader sets `Task.kill_delay_ns` when the task becomes unhealthy."""
 

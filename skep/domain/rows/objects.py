@@ -29,6 +29,7 @@ from skep.domain.base import (
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
+from skep.domain.rows.copies import RecordedCopy
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause, TaskReason
@@ -651,6 +652,8 @@ class LostVolume(Struct, frozen=True, kw_only=True):
     service_name: str
     slot: int
     node_name: str
+    copy_id: str = ""
+    """The ID of the copy that the slot had, if known."""
 
 
 class AnonymousMount(Struct, frozen=True, kw_only=True):
@@ -730,9 +733,15 @@ class Volume(Object, frozen=True, kw_only=True):
     """The last removed service that wrote to the volume, if it had a hostname or members."""
     lock: VolumeLock | None = None
     """Set while the volume is being backed up, restored from such a backup, or moved."""
+    copies: tuple[RecordedCopy, ...] = ()
+    """The copies that nodes have reported or a deploy has adopted, one per node and engine."""
     old_copies: tuple[OldCopy, ...] = ()
     is_moved: bool = False
     """Whether the volume has ever moved, and so may have data where none of its tasks has run."""
+
+    def copy_on(self, node_id: NodeId) -> RecordedCopy | None:
+        """Return the record of a node's copy, if there is one."""
+        return next((copy for copy in self.copies if copy.node_id == node_id), None)
 
     def old_copy_on(self, node_id: NodeId) -> OldCopy | None:
         """Return a node's old copy, unless an operator has assigned slots to those files."""

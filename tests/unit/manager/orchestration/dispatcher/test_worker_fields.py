@@ -82,7 +82,15 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "RenewRequest": {VALIDATED: "public_key storage_key"},
     "LeaveRequest": {SCALAR: "force", NESTED: "machine"},
     "GetOwnNodeRequest": {},
-    "WorkerMessage": {NESTED: "register heartbeat statuses image volume paths metrics"},
+    "WorkerMessage": {NESTED: "register heartbeat statuses image volume paths metrics copies"},
+    "CopyReport": {MATCHED: "engine", NESTED: "copies"},
+    "LocalCopy": {
+        MATCHED: "name engine backup_ids",
+        BOUNDED: "id foreign_user directory live_directory",
+        SCALAR: "is_empty",
+        NESTED: "last_writer",
+    },
+    "CopyWriter": {MATCHED: "service_id revision", BOUNDED: "service_name image"},
     "RegisterRequest": {
         MATCHED: "format cluster_id node_id highest_term managers",
         VALIDATED: "name",

@@ -1,0 +1,94 @@
+"""The copies of a volume: what nodes find on their disks, and what the cluster expects there.
+
+A copy is the data of a local volume or a writable bind mount on one node. The node gives it a
+random ID when Skep first uses it, and stores the ID outside the volume's files. The ID survives
+reboots and in-place restores. It does not survive deleting and recreating the volume.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from skep.domain.base import NodeId, ServiceId, Struct
+
+REPORTED_COPIES_LIMIT = 5000
+"""Maximum number of copies in one node's report."""
+
+
+class CopyWriter(Struct, frozen=True, kw_only=True):
+    """A release of a service that has started with write access to a copy."""
+
+    service_id: ServiceId
+    service_name: str
+    revision: int
+    image: str = ""
+
+
+class LocalCopy(Struct, frozen=True, kw_only=True):
+    """A copy as a node finds it on its disk."""
+
+    name: str
+    """The name of the volume, or the host path of a bind mount."""
+    engine: str
+    id: str = ""
+    """Empty if Skep has never used the copy."""
+    is_empty: bool = False
+    """Whether the copy is known to contain no files."""
+    foreign_user: str = ""
+    """The name of a running container that mounts the copy and is not a Skep task."""
+    directory: str = ""
+    """Where a task that starts now would find the files."""
+    live_directory: str = ""
+    """Where a task has been writing, if that is not `directory`. The files in `directory` are then
+    stale.
+    """
+    last_writer: CopyWriter | None = None
+    backup_ids: tuple[str, ...] = ()
+    """The latest backups that were taken from the copy's current files, or restored into them,
+    oldest first. The copy is at least as recent as each of them.
+    """
+
+
+class CopyReport(Struct, frozen=True, kw_only=True):
+    """All of a node's copies in one engine. An engine that cannot be queried is not reported."""
+
+    engine: str
+    copies: tuple[LocalCopy, ...] = ()
+
+
+class CopyState(enum.Enum):
+    """How a node's disk compares with the cluster's record."""
+
+    PRESENT = "present"
+    DIVERGED = "diverged"
+    """A task has been writing to another directory than the one that the engine now uses."""
+    UNKNOWN = "unknown"
+    """The node has files under the volume's name that no slot has been assigned to."""
+
+
+class RecordedCopy(Struct, frozen=True, kw_only=True):
+    """The cluster's record of a copy. A copy that is missing or replaced becomes a `LostVolume`."""
+
+    node_id: NodeId
+    engine: str
+    id: str = ""
+    """Empty for an adopted or unknown copy that Skep has not used yet. It must still exist."""
+    state: CopyState = CopyState.PRESENT
+    is_adopted: bool = False
+    """Whether the files existed before Skep used them."""
+    directory: str = ""
+    """For a diverged copy, `LocalCopy.directory`."""
+    live_directory: str = ""
+    """For a diverged copy, `LocalCopy.live_directory`."""
+
+
+class ExpectedCopy(Struct, frozen=True, kw_only=True):
+    """The copy that a task or a job may use, which its node compares with the disk.
+
+    If the leader has no record of a copy on the node, it sends no expectation. The node then
+    creates the copy and reports it, and a task waits until its assignment lists the copy.
+    """
+
+    name: str
+    id: str = ""
+    """Empty for an adopted copy. It must exist, and the node gives it an ID and reports that."""
