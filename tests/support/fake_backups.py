@@ -66,7 +66,8 @@ class FakeBackend:
         self, location: RepositoryLocation, node_id: NodeId, job: BackupJob
     ) -> SavedSnapshot:
         self.jobs.append(job)
-        return await self._save("save", location, job.operation_id)
+        saved = await self._save("save", location, job.operation_id)
+        return saved._replace(copy_id=job.copy.id if job.copy else "")
 
     async def save_cluster(
         self, location: RepositoryLocation, tag: str, previous: Backup | None

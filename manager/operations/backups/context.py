@@ -31,6 +31,8 @@ class SavedSnapshot(NamedTuple):
     image_snapshot_ids: tuple[str, ...] = ()
     problem: str = ""
     """What is missing from a snapshot that is usable nevertheless."""
+    copy_id: str = ""
+    """The ID of the copy that was saved, if the volume is node-local."""
 
 
 class BackupBackend(Protocol):

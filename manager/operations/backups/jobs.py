@@ -134,6 +134,7 @@ def _parse_result(job: BackupJob, data: bytes) -> BackupResult:
         re.fullmatch("[0-9a-f]{64}" if is_save else "", result.snapshot_id)
         and 0 <= result.size_bytes < _COUNT_LIMIT
         and 0 <= result.file_count < _COUNT_LIMIT
+        and re.fullmatch("[A-Za-z0-9_.-]{0,128}", result.copy_id)
         and result.kept_path.isprintable()
     ):
         raise Rejected("invalid result")

@@ -202,6 +202,7 @@ class BackupAttempt:
                 image_snapshot_ids=captured.snapshot.image_snapshot_ids,
                 taken_at_ns=captured.taken_at_ns,
                 size_bytes=size_bytes,
+                copy_id=captured.snapshot.copy_id,
                 is_possibly_inconsistent=captured.is_possibly_inconsistent,
             )
 

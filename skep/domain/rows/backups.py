@@ -237,6 +237,8 @@ class Backup(Object, frozen=True, kw_only=True):
     """When the backup started. It may not contain later writes."""
     size_bytes: int = 0
     """The size of the content, before deduplication and compression."""
+    copy_id: str = ""
+    """The ID of the copy that was saved, if the volume is node-local."""
     is_possibly_inconsistent: bool = False
     """Whether a running task could write to the files while they were read."""
     is_corrupt: bool = False

@@ -82,7 +82,7 @@ class ResticBackend:
         with self._translate_errors(location):
             repository = repository_for_worker(self._execs.store.tables, location)
             result = await run_job(self._execs, node_id, replace(job, repository=repository))
-        return SavedSnapshot(result.snapshot_id)
+        return SavedSnapshot(result.snapshot_id, copy_id=result.copy_id)
 
     async def save_cluster(
         self, location: RepositoryLocation, tag: str, previous: Backup | None
