@@ -33,9 +33,11 @@ from skep.domain.messages.session import (
     WorkerMessage,
 )
 from skep.domain.rows.authority import Authority
+from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object, Registry, Service, Task
+from skep.domain.rows.objects import Object, Registry, Service, Task, Volume
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.problems import Problem
 from skep.errors import CallError, Code, Retryable, StreamBroken
@@ -44,6 +46,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.admission import Admission
+from skep.manager.orchestration.dispatcher.copies import CopyTracker
 from skep.manager.orchestration.dispatcher.core.assignments import affects_worker
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.dispatcher.core.duplicates import NetproxyDuplicates
@@ -85,7 +88,7 @@ TICK_S = 0.5
 # If a tick is later than this, the leader was too busy to receive heartbeats.
 PAUSE_THRESHOLD_S = 0.5
 # The kinds of rows that affect sessions.
-_WATCHED_KINDS = (Authority, Image, Node, Registry, Service, StoragePool, Task)
+_WATCHED_KINDS = (Authority, Image, Node, Operation, Registry, Service, StoragePool, Task, Volume)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +131,7 @@ class Dispatcher(Actor[Tick]):
         self._datagrams: HeartbeatServer | None = None
         self._draining = DrainCoordinator(env.now, store, feed)
         self.paths = PathHealth(env, store, term, feed)
+        self.copies = CopyTracker(env, store, term)
         self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self._sessions: dict[NodeId, Session] = {}
         self._send_semaphore = asyncio.Semaphore(SESSIONS_PER_ITERATION)
@@ -174,6 +178,7 @@ class Dispatcher(Actor[Tick]):
         if self._recorded != self._managers:
             await try_write("managers", self._record_managers())
         self._drain()
+        self.copies.write_due()
         await self.paths.update(self.suspicious_nodes)
 
     def _set_timer(self) -> None:
@@ -285,10 +290,11 @@ class Dispatcher(Actor[Tick]):
             ),
             pending_assignments=lambda sent, has_new_policies: sent.update(
                 self._store.tables.tasks_of_node(node_id),
-                Dependencies(self._store.tables),
+                Dependencies(self._store.tables, self.copies.find),
                 has_new_policies=has_new_policies,
             ),
             drained=lambda task_ids: self._draining.drained(node_id, task_ids),
+            copies_reported=partial(self._copies_reported, node_id, session_id),
             semaphore=self._send_semaphore,
         )
         session = Session(self.env, node_id, session_id, stream, hooks, active_at=self.env.now())
@@ -296,6 +302,7 @@ class Dispatcher(Actor[Tick]):
         if old is not None:
             old.end(CallError(Code.ABORTED, "replaced by a newer session from this node"))
         self._sessions[node_id] = session
+        self.copies.forget(node_id)
         log.info("node=%s session=%s opened", node_id, session_id)
         try:
             response = self._registered(node_id, session_id)
@@ -309,9 +316,15 @@ class Dispatcher(Actor[Tick]):
         finally:
             if self._sessions.get(node_id) is session:
                 del self._sessions[node_id]
+                self.copies.forget(node_id)
             if self._datagrams is not None:
                 self._datagrams.heartbeats.close(session_id)
             log.info("node=%s session=%s closed", node_id, session_id)
+
+    def _copies_reported(self, node_id: NodeId, session_id: SessionId, report: CopyReport) -> None:
+        if self.session_of(node_id) == session_id:
+            self.copies.reported(node_id, report)
+            self._sessions[node_id].copies_changed()
 
     def _registered(self, node_id: NodeId, session_id: SessionId) -> RegisterResponse:
         key = self._datagrams.heartbeats.key(session_id, node_id) if self._datagrams else b""
@@ -421,6 +434,7 @@ class Dispatcher(Actor[Tick]):
         for changed_id in nodes_with_new_directive(changes, self._sessions):
             self._send_directive(changed_id)
         self._send_members(changes)
+        self.copies.changed(changes)
         for change in changes:
             match change.row:
                 case Task(node_id=node_id) as task if node_id in self._sessions:
@@ -434,10 +448,18 @@ class Dispatcher(Actor[Tick]):
                             self._sessions[task.node_id].changed(has_new_policies=True)
                 case Node() as node:
                     self._node_changed(node, change.old)
+                case Volume() as volume:
+                    self._volume_changed(volume, change.old)
                 case Registry():
                     # A task may be waiting for these credentials.
                     for session in self._sessions.values():
                         session.changed()
+
+    def _volume_changed(self, volume: Volume, old: Object | None) -> None:
+        before = old.copies if isinstance(old, Volume) else ()
+        changed = set(volume.copies).symmetric_difference(before)
+        for node_id in sorted({copy.node_id for copy in changed} & self._sessions.keys()):
+            self._sessions[node_id].copies_changed()
 
     def _node_changed(self, node: Node, old: Object | None) -> None:
         self._draining.nodes_changed()

@@ -32,6 +32,7 @@ from skep.domain.messages.session import (
     VolumeDeleted,
     WorkerMessage,
 )
+from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code, Retryable
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
@@ -64,6 +65,8 @@ class SessionHooks:
     """Returns the assignments to send. See `SentAssignments.update`."""
     drained: Callable[[set[TaskId]], DrainedTasks]
     """Returns the drained tasks, excluding the tasks passed as an argument."""
+    copies_reported: Callable[[CopyReport], None] = lambda report: None
+    """Takes the worker's report of the copies on its disk."""
     semaphore: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(SESSIONS_PER_ITERATION)
     )
@@ -104,6 +107,11 @@ class Session:
         self._is_changed = True
         self._has_new_policies |= has_new_policies
         self._wake.set()
+
+    def copies_changed(self) -> None:
+        """Schedule a check for changes to the copies that the worker's tasks may use."""
+        self.sent.has_new_copies = True
+        self.changed()
 
     def has_reported(self, task: Task) -> bool:
         """Return whether the worker has sent or repeated a task's status in this session."""
@@ -212,6 +220,8 @@ class Session:
                 self.hooks.active()
                 self._confirmed.update(await self.hooks.store(message.statuses))
                 self.send(LeaderMessage(stored=StatusesStored(number=message.statuses.number)))
+            elif message.copies is not None:
+                self.hooks.copies_reported(message.copies)
             elif message.volume is not None:
                 await self.hooks.volume_deleted(message.volume)
             elif message.image is not None and message.image.request_id in self._image_requests:

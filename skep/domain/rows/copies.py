@@ -50,7 +50,11 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
 
 
 class CopyReport(Struct, frozen=True, kw_only=True):
-    """All of a node's copies in one engine. An engine that cannot be queried is not reported."""
+    """All of a node's copies in one engine. An engine that cannot be queried is not reported.
+
+    A node reports at the start of each session, after each change, and when a task has to wait for
+    a copy.
+    """
 
     engine: str
     copies: tuple[LocalCopy, ...] = ()
@@ -64,6 +68,17 @@ class CopyState(enum.Enum):
     """A task has been writing to another directory than the one that the engine now uses."""
     UNKNOWN = "unknown"
     """The node has files under the volume's name that no slot has been assigned to."""
+
+
+class LossCause(enum.Enum):
+    """Why a slot has lost its copy."""
+
+    NODE = "node"
+    """The node was removed or given up, or the cluster was restored."""
+    MISSING = "missing"
+    """The node no longer has the copy, as after a prune or while a disk is not mounted."""
+    REPLACED = "replaced"
+    """The node has another copy under the same name."""
 
 
 class RecordedCopy(Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ from skep.domain.base import (
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.copies import RecordedCopy
+from skep.domain.rows.copies import LossCause, RecordedCopy
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause, TaskReason
@@ -643,7 +643,7 @@ class VolumeLocation(Struct, frozen=True, kw_only=True):
 
 
 class LostVolume(Struct, frozen=True, kw_only=True):
-    """A service slot that lost its volume to a node removal or a cluster restore.
+    """A service slot that lost its volume.
 
     The slot's task remains pending until an operator restores the files or accepts an empty volume.
     A shared volume is lost as a whole, and has one entry without a service or node.
@@ -654,6 +654,11 @@ class LostVolume(Struct, frozen=True, kw_only=True):
     node_name: str
     copy_id: str = ""
     """The ID of the copy that the slot had, if known."""
+    cause: LossCause = LossCause.NODE
+    location: VolumeLocation | None = None
+    """Where the slot continues if the copy returns. Set only if the node has reported the loss."""
+    is_adopted: bool = False
+    """The lost copy's `RecordedCopy.is_adopted`."""
 
 
 class AnonymousMount(Struct, frozen=True, kw_only=True):
@@ -738,6 +743,10 @@ class Volume(Object, frozen=True, kw_only=True):
     old_copies: tuple[OldCopy, ...] = ()
     is_moved: bool = False
     """Whether the volume has ever moved, and so may have data where none of its tasks has run."""
+
+    def is_located_on(self, node_id: NodeId) -> bool:
+        """Return whether a slot has its data on a node."""
+        return any(place.node_id == node_id for place in self.locations)
 
     def copy_on(self, node_id: NodeId) -> RecordedCopy | None:
         """Return the record of a node's copy, if there is one."""

@@ -23,6 +23,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.volumes.copies import with_moved_copy
 from skep.manager.orchestration.volumes.restores import unusable_reason
 from skep.manager.workloads.resources.core.find import find
 
@@ -35,7 +36,7 @@ def locations_on(volume: Volume, node_id: NodeId) -> list[VolumeLocation]:
 def relocate(volume: Volume, source_id: NodeId, target_id: NodeId) -> Volume:
     """Return a volume with the slots of one node assigned to another."""
     return replace(
-        volume,
+        with_moved_copy(volume, source_id, target_id),
         locations=tuple(
             replace(location, node_id=target_id) if location.node_id == source_id else location
             for location in volume.locations

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import LostVolume, OldCopy, Service, Volume
+from skep.domain.rows.objects import OldCopy, Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.store.core.tables import View
@@ -21,9 +21,10 @@ from skep.manager.operations.restores.core.selection import (
     list_copy_backups,
     why_unusable,
 )
+from skep.manager.orchestration.volumes.copies import without_copies
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.losses import only_copies_on
+from skep.manager.workloads.resources.core.losses import as_lost, only_copies_on
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 
 
@@ -92,14 +93,11 @@ def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
         for place in volume.locations
         if place.node_id == node_id and (place.service_name, place.slot) in copy.slots
     ]
-    lost = (
-        LostVolume(service_name=name, slot=slot, node_name=copy.node_name)
-        for name, slot in copy.slots
-    )
+    lost = (as_lost(volume, place, copy.node_name) for place in places)
     old_copy = OldCopy(node_id=node_id, engine=places[0].engine, moved_at_ns=tx.now_ns)
     tx.update(
         replace(
-            volume,
+            without_copies(volume, node_id),
             locations=tuple(place for place in volume.locations if place not in places),
             lost=(*volume.lost, *lost),
             old_copies=(*volume.old_copies, *(() if volume.is_bind else (old_copy,))),

@@ -17,6 +17,7 @@ from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.admission import drop_claims
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.startup import get_held_node
+from skep.manager.orchestration.volumes.copies import with_new_copy
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
@@ -80,6 +81,8 @@ def activate(step: Step[Restore]) -> None:
             volume = replace(volume, lost=tuple(at for at in volume.lost if at not in resolved))
         elif restore.target is RestoreTarget.NEW and not volume.driver:
             slots = [(part.service, part.slot)]
+        if slots and part.has_data:
+            volume = with_new_copy(volume, restore.node_id, part.engine)
         places = (
             VolumeLocation(
                 service_name=name, slot=slot, node_id=restore.node_id, engine=part.engine

@@ -19,6 +19,7 @@ from skep.domain.messages.session import (
     FileKind,
     RegistryCredentials,
 )
+from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.objects import AddressLease, Object, Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import per_replica
@@ -88,14 +89,17 @@ def affects_worker(task: Task, old: Object | None) -> bool:
 class SentAssignments:
     """The assignments and files that have been sent in one session.
 
-    Only a task's desired state, retained volumes, provisional addresses, kill delay and stop policy
-    can change. Files are immutable.
+    Only a task's desired state, retained volumes, expected copies, provisional addresses, kill
+    delay and stop policy can change. Files are immutable.
     """
 
     sequence: int = 0
     tasks: dict[TaskId, DesiredState] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
     logins: tuple[RegistryCredentials, ...] = ()
+    has_new_copies: bool = False
+    """Set when the node's recorded or reported copies have changed since the last update."""
+    _copies: dict[TaskId, tuple[ExpectedCopy, ...]] = field(default_factory=dict)
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
     _provisional: set[TaskId] = field(default_factory=set)
     _with_kill_delay: set[TaskId] = field(default_factory=set)
@@ -124,7 +128,9 @@ class SentAssignments:
             or (task.volumes and task.volumes != self._volumes.get(task.id))
             or (task.id in self._provisional and task.address_lease is not AddressLease.PROVISIONAL)
             or (task.kill_delay_ns is not None and task.id not in self._with_kill_delay)
+            or (self.has_new_copies and self._has_new_copies(task, source))
         ]
+        self.has_new_copies = False
         if has_new_policies:
             changed += self._with_new_policies(current, source)
         else:
@@ -140,6 +146,7 @@ class SentAssignments:
             del self.tasks[task_id]
             self._task_dependencies.pop(task_id, None)
             self._volumes.pop(task_id, None)
+            self._copies.pop(task_id, None)
         self._provisional.difference_update(removed, (task.id for task in changed))
         self._provisional.update(
             task.id for task in changed if task.address_lease is AddressLease.PROVISIONAL
@@ -173,9 +180,14 @@ class SentAssignments:
         )
         return [*(replace(item, is_partial=True) for item in frames[:-1]), frames[-1]]
 
+    def _has_new_copies(self, task: Task, source: Dependencies) -> bool:
+        return not task.is_terminal and source.copies(task) != self._copies.get(task.id, ())
+
     def _record_dependencies(self, assignments: Iterable[Assignment]) -> None:
         by_spec: dict[SpecKey, TaskDependencies] = {}
         for assignment in assignments:
+            if assignment.copies or assignment.task.id in self._copies:
+                self._copies[assignment.task.id] = assignment.copies
             key = _spec_key(assignment.task)
             if key not in by_spec:
                 by_spec[key] = task_dependencies(assignment.spec.task, assignment.stack)

@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from skep.domain.base import ServiceId, replace
+from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
-from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service, Task, revision_id
+from skep.domain.rows.copies import ExpectedCopy, LocalCopy
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import (
+    Config,
+    Registry,
+    Revision,
+    Secret,
+    Service,
+    Task,
+    Volume,
+    revision_id,
+)
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
+from skep.manager.orchestration.volumes.copies import expect_copy, list_storage_names
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
 
 
@@ -24,15 +37,43 @@ class Dependencies:
     """
 
     view: View
+    find_reported: Callable[[NodeId, str, str], LocalCopy | None] = lambda *_: None
+    """Returns the copy that a node has reported for an engine and a name."""
     _by_revision: dict[tuple[ServiceId, int], Assignment | None] = field(default_factory=dict)
 
     def assignment(self, task: Task) -> Assignment | None:
         """Return a task's assignment: its revision's spec with the latest stop policy."""
+        cached = self._cached_assignment(task)
+        return None if cached is None else replace(cached, task=task, copies=self.copies(task))
+
+    def copies(self, task: Task) -> tuple[ExpectedCopy, ...]:
+        """Return the copies that a task may use on its node.
+
+        Storage without a location on the node is not recorded, as for the run that loads a dump.
+        The node's own report is then confirmed, so that the task does not wait.
+        """
+        assignment = None if task.is_terminal else self._cached_assignment(task)
+        if assignment is None or task.node_id is None:
+            return ()
+        spec, node_id = assignment.spec, task.node_id
+        if not (spec.task.run.mounts or task.volumes):
+            return ()
+        copies = []
+        for name in list_storage_names(spec, task, assignment.stack, self.view.get(Node, node_id)):
+            volume = self.view.named(Volume, name)
+            if volume and (expected := expect_copy(volume, node_id, spec.task.engine)):
+                copies.append(expected)
+            elif volume is None or not volume.is_located_on(node_id):
+                reported = self.find_reported(node_id, spec.task.engine, name)
+                if reported is not None and reported.id:
+                    copies.append(ExpectedCopy(name=name, id=reported.id))
+        return tuple(copies)
+
+    def _cached_assignment(self, task: Task) -> Assignment | None:
         key = task.service_id, task.revision
         if key not in self._by_revision:
             self._by_revision[key] = self._read_assignment(task)
-        cached = self._by_revision[key]
-        return None if cached is None else replace(cached, task=task)
+        return self._by_revision[key]
 
     def _read_assignment(self, task: Task) -> Assignment | None:
         revision = self.view.get(Revision, revision_id(task.service_id, task.revision))

@@ -12,17 +12,19 @@ from collections.abc import Iterator
 
 from skep.domain.base import ClusterId, NodeId, VolumeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.rows.copies import LossCause
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.storage import SHARED
-from skep.domain.storage import StorageKind, storage_of, writable_storage_of
+from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.storage import record_storage
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.volumes.copies import find_copy, needs_data, without_copies
 from skep.manager.orchestration.volumes.restores import without_node
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT
 
@@ -58,7 +60,7 @@ def lose_volumes(tx: Transaction, node: Node) -> None:
     """Record the slots that lose their data when a node is removed."""
     lost: dict[str, list[LostVolume]] = {}
     for volume, place in only_copies_on(tx, node):
-        lost.setdefault(volume.id, []).append(_as_lost(place, node.name))
+        lost.setdefault(volume.id, []).append(as_lost(volume, place, node.name))
     for volume in tx.all(Volume):
         places = []
         for place in volume.locations:
@@ -66,14 +68,15 @@ def lose_volumes(tx: Transaction, node: Node) -> None:
                 places.append(place)
             elif (other_node := _other_network_node(tx, volume, place)) is not None:
                 places.append(replace(place, node_id=other_node))
+        earlier = (_without_node(at) if at.node_name == node.name else at for at in volume.lost)
         changed = replace(
-            volume,
+            without_copies(volume, node.id),
             locations=tuple(places),
             former_locations=tuple(
                 former for former in volume.former_locations if former.node_id != node.id
             ),
             old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != node.id),
-            lost=(*volume.lost, *lost.get(volume.id, ())),
+            lost=(*earlier, *lost.get(volume.id, ())),
             partly_restored_on=without_node(volume, node.id),
         )
         if changed != volume:
@@ -96,11 +99,14 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
     names = {node.id: node.name for node in tx.all(Node)}
     new = build_restored_database(old, cluster_id, block, now_ns)
     for volume in tx.all(Volume):
-        missed = (place for place in volume.locations if _needs_data(tx, volume, place))
-        lost = (*volume.lost, *(_as_lost(at, names.get(at.node_id, at.node_id)) for at in missed))
+        missed = (place for place in volume.locations if needs_data(tx, volume, place))
+        lost = (
+            *map(_without_node, volume.lost),
+            *(as_lost(volume, at, names.get(at.node_id, at.node_id)) for at in missed),
+        )
         lost = _LOST_ENTIRELY if volume.driver == SHARED else lost
         restored = replace(
-            volume, locations=(), former_locations=(), lost=lost, version=new.version
+            volume, locations=(), former_locations=(), copies=(), lost=lost, version=new.version
         )
         # An operator must restore or accept the files anyway, and the old nodes cannot finish a
         # restore.
@@ -160,8 +166,21 @@ def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]
         tx.create(row)
 
 
-def _as_lost(place: VolumeLocation, node_name: str) -> LostVolume:
-    return LostVolume(service_name=place.service_name, slot=place.slot, node_name=node_name)
+def as_lost(volume: Volume, place: VolumeLocation, node_name: str) -> LostVolume:
+    """Return the record of a slot that loses its copy along with its node."""
+    copy = find_copy(volume, place.node_id, place.engine)
+    return LostVolume(
+        service_name=place.service_name,
+        slot=place.slot,
+        node_name=node_name,
+        copy_id="" if copy is None else copy.id,
+        is_adopted=copy is not None and copy.is_adopted,
+    )
+
+
+def _without_node(lost: LostVolume) -> LostVolume:
+    """Return a loss as it is once its node has left the cluster."""
+    return replace(lost, cause=LossCause.NODE, location=None)
 
 
 def only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocation]]:
@@ -170,7 +189,7 @@ def only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocat
         for place in volume.locations:
             if (
                 place.node_id == node.id
-                and _needs_data(view, volume, place)
+                and needs_data(view, volume, place)
                 and _was_used(view, volume, place)
                 and _other_network_node(view, volume, place) is None
             ):
@@ -182,22 +201,6 @@ def _other_network_node(view: View, volume: Volume, place: VolumeLocation) -> No
     other_nodes = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
     mounting = (n.id for n in other_nodes if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
     return next(mounting, None)
-
-
-def _needs_data(view: View, volume: Volume, place: VolumeLocation) -> bool:
-    """Return whether a slot needs its data, now or after a later scale-up or deploy.
-
-    Global services have a volume on each node, and movable volumes may start empty. A host path
-    that backs a volume is handled together with that volume.
-    """
-    service = view.named(Service, place.service_name)
-    if service is None:
-        return True
-    is_exempt = any(
-        (storage.mount.is_movable or storage.is_behind_volume) and storage.may_be(volume.name)
-        for storage in storage_of(service.spec)
-    )
-    return service.spec.mode.is_counted and not is_exempt
 
 
 def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:

@@ -1,0 +1,154 @@
+"""Keeps the nodes' latest reports of their copies, and stores how they differ from the record."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+
+from skep.domain.base import NodeId
+from skep.domain.rows.copies import CopyReport, LocalCopy
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation
+from skep.errors import Rejected
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.core.copies import (
+    Disk,
+    compare,
+    read_report,
+    record_comparison,
+)
+from skep.manager.orchestration.dispatcher.nodestates import try_write
+from skep.runtime.actor import run_concurrently
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+# Volumes that are written concurrently. Each has its own transaction, because a row may be large.
+CONCURRENT_WRITES = 50
+# A node has at most the Docker and the process engine, unless it has custom engines.
+ENGINES_LIMIT = 8
+
+
+class CopyTracker:
+    """The leader's view of the nodes' disks during one term. It writes nothing in steady state.
+
+    A volume is compared with a node's disk when either has changed, so the order in which a report
+    and a location arrive does not matter. Nodes report again in each session.
+    """
+
+    def __init__(self, env: Env, store: Store, term: int) -> None:
+        self._env = env
+        self._store = store
+        self._term = term
+        self._disks: dict[NodeId, dict[str, Disk]] = {}
+        # For each volume's name, the nodes to compare it with, and the engines with a new report.
+        self._due: dict[str, dict[NodeId, set[str]]] = {}
+        self._is_writing = False
+
+    def reported(self, node_id: NodeId, report: CopyReport) -> None:
+        """Replace a node's report for one engine."""
+        disks = self._disks.setdefault(node_id, {})
+        if not report.engine or (report.engine not in disks and len(disks) >= ENGINES_LIMIT):
+            return
+        disk = disks[report.engine] = read_report(node_id, report)
+        for volume in self._store.tables.all(Volume):
+            if volume.name in disk.copies or volume.copy_on(node_id):
+                self._due.setdefault(volume.name, {}).setdefault(node_id, set()).add(report.engine)
+        self.write_due()
+
+    def forget(self, node_id: NodeId) -> None:
+        """Drop the reports of a node whose session has ended."""
+        self._disks.pop(node_id, None)
+
+    def find(self, node_id: NodeId, engine: str, name: str) -> LocalCopy | None:
+        """Return the copy that a node has last reported under a name, if any."""
+        disk = self._disks.get(node_id, {}).get(engine)
+        return None if disk is None else disk.copies.get(name)
+
+    def changed(self, changes: Iterable[Change]) -> None:
+        """Take note of committed changes."""
+        for change in changes if self._disks else ():
+            row = change.row
+            if type(row) is Volume:
+                self._compare_volume(row)
+            elif type(row) is Node and type(change.old) is Node:
+                self._drop_deleted(row, change.old)
+            elif type(row) is Operation and row.restore is not None and row.is_finished:
+                # A copy that has returned waits for the outcome of its recovery.
+                for part in row.restore.parts:
+                    if volume := self._store.tables.get(Volume, part.volume_id):
+                        self._compare_volume(volume)
+
+    def _compare_volume(self, volume: Volume) -> None:
+        """Compare a volume with the nodes that have it, or should have it."""
+        recorded = {copy.node_id for copy in volume.copies}
+        for node_id, disks in self._disks.items():
+            if node_id in recorded or any(volume.name in disk.copies for disk in disks.values()):
+                self._due.setdefault(volume.name, {}).setdefault(node_id, set())
+        self.write_due()
+
+    def _drop_deleted(self, node: Node, old: Node) -> None:
+        """Drop the volumes that a node has deleted from its reports, which may still list them."""
+        deleted = {volume.name for volume in old.removed_volumes}
+        deleted -= {volume.name for volume in node.removed_volumes}
+        disks = self._disks.get(node.id, {}) if deleted else {}
+        for engine, disk in disks.items():
+            copies = {name: copy for name, copy in disk.copies.items() if name not in deleted}
+            disks[engine] = Disk(node.id, engine, copies)
+
+    def write_due(self) -> None:
+        """Start storing the differences, unless that is in progress. Call it again to retry."""
+        if self._due and not self._is_writing:
+            self._is_writing = True
+            self._env.spawn("record-copies", self._write_all())
+
+    async def _write_all(self) -> None:
+        failed: dict[str, dict[NodeId, set[str]]] = {}
+        try:
+            while self._due and not failed:
+                names = [*self._due][:CONCURRENT_WRITES]
+                batch = {name: self._due.pop(name) for name in names}
+                writes = [
+                    self._write(name, nodes, failed)
+                    for name, nodes in batch.items()
+                    if self._differs(name, nodes)
+                ]
+                await run_concurrently(self._env, "record-copy", writes)
+                await self._env.turn()
+        finally:
+            self._is_writing = False
+        for name, nodes in failed.items():
+            for node_id, engines in nodes.items():
+                self._due.setdefault(name, {}).setdefault(node_id, set()).update(engines)
+
+    def _list_disks(self, nodes: dict[NodeId, set[str]]) -> Iterable[tuple[Disk, bool]]:
+        for node_id, new_engines in nodes.items():
+            for disk in self._disks.get(node_id, {}).values():
+                yield disk, disk.engine in new_engines
+
+    def _differs(self, name: str, nodes: dict[NodeId, set[str]]) -> bool:
+        view = self._store.tables
+        volume = view.named(Volume, name)
+        return volume is not None and any(
+            compare(view, disk, volume, is_new_report=is_new) != volume
+            for disk, is_new in self._list_disks(nodes)
+        )
+
+    def _record(self, tx: Transaction, name: str, nodes: dict[NodeId, set[str]]) -> bool:
+        for disk, is_new in self._list_disks(nodes):
+            record_comparison(tx, disk, name, is_new_report=is_new)
+        return True
+
+    async def _write(
+        self, name: str, nodes: dict[NodeId, set[str]], failed: dict[str, dict[NodeId, set[str]]]
+    ) -> None:
+        write = self._store.update(partial(self._record, name=name, nodes=nodes), term=self._term)
+        try:
+            if not await try_write(f"volume={name} copies", write):
+                failed[name] = nodes
+        except Rejected as error:
+            log.error("volume=%s failed to record its copies why=%s", name, error)

@@ -1,0 +1,223 @@
+"""Compares the copies that a node reports with the cluster's record of them.
+
+A slot's location takes the ID that its node reports first. From then on, a copy that is missing or
+has another ID is lost, until the same copy returns or an operator decides. A report changes only
+the records, locations and tasks of its own node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.copies import CopyReport, CopyState, LocalCopy, LossCause, RecordedCopy
+from skep.domain.rows.nodes import Node, share_engine
+from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.operations import Operation
+from skep.domain.rows.restores import RestoreTarget
+from skep.domain.rows.states import DesiredState, TaskState, order
+from skep.domain.spec.service import DOCKER
+from skep.domain.spec.storage import LOCAL
+from skep.explain.text import printable
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.volumes.copies import find_copy, find_mounting_tasks, needs_data
+
+# These bound what one node can add to a volume's row.
+ID_LIMIT = 64
+DIRECTORY_LIMIT = 300
+
+
+@dataclass(frozen=True)
+class Disk:
+    """The latest report of a node's engine, with its copies by name."""
+
+    node_id: NodeId
+    engine: str
+    copies: Mapping[str, LocalCopy]
+
+
+def read_report(node_id: NodeId, report: CopyReport) -> Disk:
+    """Return the parts of a report that are compared, within their limits."""
+    copies = {
+        copy.name: replace(
+            copy,
+            id=copy.id[:ID_LIMIT],
+            directory=printable(copy.directory[:DIRECTORY_LIMIT]),
+            live_directory=printable(copy.live_directory[:DIRECTORY_LIMIT]),
+        )
+        for copy in report.copies
+    }
+    return Disk(node_id, report.engine, copies)
+
+
+def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> Volume:
+    """Return a volume's row as it should be, given a node's disk. It may be unchanged.
+
+    A report that is not new may predate a record without an ID, and so cannot contradict it.
+    """
+    found, record = disk.copies.get(volume.name), find_copy(volume, disk.node_id, disk.engine)
+    node = view.get(Node, disk.node_id) if found or record else None
+    if node is None:
+        return volume
+    if any(removed.name == volume.name for removed in node.removed_volumes):
+        # The report describes the files that the node is about to delete.
+        return volume
+    if found is not None:
+        volume = _with_returned_slots(view, disk, volume, found)
+        record = find_copy(volume, disk.node_id, disk.engine)
+    places = [at for at in volume.locations if _is_on(disk, at)]
+    if record is not None and record.state is not CopyState.UNKNOWN:
+        if found is None and not record.id and (volume.is_bind or not is_new_report):
+            # A node also does not know a host path until it has given it an ID.
+            return volume
+        if found is None or (record.id and record.id != found.id):
+            if volume.lock is not None or (record.is_adopted and not places):
+                # The operation's job fails, and the loss is recorded when the lock is released. An
+                # adopted copy is lost once a slot needs it.
+                return volume
+            volume, record = _lose(view, node, volume, record, places, found), None
+            places = [at for at in places if at in volume.locations]
+    return _with_record(volume, disk, _describe(view, node, disk, volume, record, bool(places)))
+
+
+def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: bool) -> None:
+    """Store the result of `compare`, and stop the tasks that wait for a copy that is now lost.
+
+    Their successors wait without a node, so that the data can be recovered on any node. A task that
+    is already running may have the only remaining access to the files, and is left alone.
+    """
+    volume = tx.named(Volume, name)
+    if volume is None:
+        return
+    changed = compare(tx, disk, volume, is_new_report=is_new_report)
+    if changed != volume:
+        tx.update(changed)
+    if set(changed.lost) <= set(volume.lost):
+        return
+    for task in list(find_mounting_tasks(tx, name, (disk.node_id,))):
+        if task.is_wanted and order(task.status.state) < order(TaskState.STARTING):
+            is_canceled = task.desired_state is DesiredState.READY
+            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN, is_canceled=is_canceled))
+            service = tx.get(Service, task.service_id)
+            if service is not None and service.one_off is not None:
+                failure = f"the data of {name} is lost"
+                tx.update(replace(service, one_off=replace(service.one_off, failure=failure)))
+
+
+def _is_on(disk: Disk, place: VolumeLocation) -> bool:
+    return place.node_id == disk.node_id and place.engine in ("", disk.engine)
+
+
+def _lose(  # noqa: PLR0913 - the values that `compare` has already looked up
+    view: View,
+    node: Node,
+    volume: Volume,
+    record: RecordedCopy,
+    places: list[VolumeLocation],
+    found: LocalCopy | None,
+) -> Volume:
+    """Move the slots that need a copy from `locations` to `lost`."""
+    needy = [at for at in places if not at.is_network and needs_data(view, volume, at)]
+    if volume.is_expired or not needy:
+        return volume
+    lost = (
+        LostVolume(
+            service_name=place.service_name,
+            slot=place.slot,
+            node_name=node.name,
+            copy_id=record.id,
+            cause=LossCause.MISSING if found is None else LossCause.REPLACED,
+            location=replace(place, engine=record.engine),
+            is_adopted=record.is_adopted,
+        )
+        for place in needy
+    )
+    # Exempt slots get a new location when they start. Until then, nothing may record the new files.
+    locations = tuple(at for at in volume.locations if at not in places)
+    return replace(volume, locations=locations, lost=(*volume.lost, *lost))
+
+
+def _with_returned_slots(view: View, disk: Disk, volume: Volume, found: LocalCopy) -> Volume:
+    """Give a copy that is back to the slots that lost it, unless a user is replacing it."""
+    returned = [
+        lost
+        for lost in volume.lost
+        if lost.location is not None and _is_on(disk, lost.location) and lost.copy_id == found.id
+    ]
+    # Without an ID, the files are all that distinguishes the copy from a new volume.
+    if not returned or (found.is_empty and not found.id) or _is_being_replaced(view, volume):
+        return volume
+    # A rename changes the slot's name, but not that in its location.
+    places = (replace(at.location, service_name=at.service_name) for at in returned if at.location)
+    record = RecordedCopy(
+        node_id=disk.node_id, engine=disk.engine, id=found.id, is_adopted=returned[0].is_adopted
+    )
+    lost = tuple(entry for entry in volume.lost if entry not in returned)
+    volume = replace(volume, locations=(*volume.locations, *places), lost=lost)
+    return _with_record(volume, disk, record)
+
+
+def _is_being_replaced(view: View, volume: Volume) -> bool:
+    restores = (row.restore for row in view.all(Operation) if row.restore and not row.is_finished)
+    return volume.lock is not None or any(
+        restore.target is RestoreTarget.LOST and part.volume_id == volume.id
+        for restore in restores
+        for part in restore.parts
+    )
+
+
+def _describe(  # noqa: PLR0913 - the values that `compare` has already looked up
+    view: View, node: Node, disk: Disk, volume: Volume, record: RecordedCopy | None, is_used: bool
+) -> RecordedCopy | None:
+    """Return the record of the reported copy, given that it does not contradict `record`."""
+    found = disk.copies.get(volume.name)
+    if found is None:
+        return None
+    new = RecordedCopy(node_id=node.id, engine=disk.engine, id=found.id)
+    is_unknown = record is not None and record.state is CopyState.UNKNOWN
+    if is_used or (record is not None and record.is_adopted and not is_unknown):
+        if record is None and not found.id:
+            # The node may be creating the volume right now.
+            return None
+        new = replace(new, is_adopted=record is not None and (record.is_adopted or is_unknown))
+        if not found.live_directory:
+            return new
+        return replace(
+            new,
+            state=CopyState.DIVERGED,
+            directory=found.directory,
+            live_directory=found.live_directory,
+        )
+    if volume.lock is not None:
+        # An operation may be writing these files.
+        return record
+    is_stray = not found.is_empty and not _is_accounted_for(view, node, disk.engine, volume)
+    return replace(new, state=CopyState.UNKNOWN) if is_stray else None
+
+
+def _is_accounted_for(view: View, node: Node, engine: str, volume: Volume) -> bool:
+    """Return whether the record explains files on a node that no slot uses there."""
+    if any(lost.node_name == node.name for lost in volume.lost):
+        return False
+    left = {at.node_id for at in volume.former_locations} | {c.node_id for c in volume.old_copies}
+    # Such a volume's files are not the engine's own, and may be the same on every node.
+    is_external = volume.driver not in ("", LOCAL) or bool(volume.driver_options)
+    if is_external or node.id in left:
+        return True
+    holders = left.union(
+        (at.node_id for at in volume.locations),
+        (copy.node_id for copy in volume.copies if copy.state is not CopyState.UNKNOWN),
+        (lost.location.node_id for lost in volume.lost if lost.location is not None),
+    )
+    others = (view.get(Node, id_) for id_ in holders - {node.id} if engine == DOCKER)
+    return any(other is not None and share_engine(node, other) for other in others)
+
+
+def _with_record(volume: Volume, disk: Disk, record: RecordedCopy | None) -> Volume:
+    old = find_copy(volume, disk.node_id, disk.engine)
+    if old == record:
+        return volume
+    others = tuple(copy for copy in volume.copies if copy is not old)
+    return replace(volume, copies=others if record is None else (*others, record))
