@@ -25,7 +25,7 @@ def unusable_reason(volume: Volume) -> str:
 
 def incomplete_reason(volume: Volume, node_id: NodeId) -> str:
     """Return why a volume's files may be incomplete on a node, or "" if they are complete."""
-    is_per_node = _is_per_node(volume)
+    is_per_node = volume.is_per_node
     if not volume.partly_restored_on or (is_per_node and node_id not in volume.partly_restored_on):
         return ""
     node = f" --node {node_id}" if is_per_node else ""
@@ -38,7 +38,7 @@ def incomplete_reason(volume: Volume, node_id: NodeId) -> str:
 
 def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
     """Record that a volume's files are usable on a node, and return the updated row."""
-    remaining = without_node(volume, node_id) if _is_per_node(volume) else ()
+    remaining = without_node(volume, node_id) if volume.is_per_node else ()
     volume = replace(volume, partly_restored_on=remaining)
     tx.update(volume)
     return volume
@@ -46,13 +46,7 @@ def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
 
 def without_node(volume: Volume, node_id: NodeId) -> tuple[NodeId, ...]:
     """Return `partly_restored_on` without this node, if the volume has per-node copies."""
-    is_per_node = _is_per_node(volume)
+    is_per_node = volume.is_per_node
     return tuple(
         other_id for other_id in volume.partly_restored_on if other_id != node_id or not is_per_node
     )
-
-
-def _is_per_node(volume: Volume) -> bool:
-    """Return whether each node has a separate copy of the files."""
-    has_slots = bool(volume.locations) or any(lost.node_name for lost in volume.lost)
-    return has_slots or not (volume.driver or volume.driver_options)

@@ -71,6 +71,8 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """Whether the job runs with a deployer's permissions."""
     copy: ExpectedCopy | None = None
     """If set, the job fails unless the node has this copy."""
+    subpath: str = ""
+    """For STAGE, the directory of the volume to replace. By default, it is the whole volume."""
     repository: Repository | None = None
     snapshot_id: str = ""
     """The snapshot to restore or, when saving, the latest good snapshot."""

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import NodeId, ServiceId, Struct
+from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct
 
 REPORTED_COPIES_LIMIT = 5000
 """Maximum number of copies in one node's report."""
+
+RETENTION_NS = 3 * 24 * 3600 * SECOND_NS
+"""How long the data that a restore, import or move has replaced is retained."""
 
 
 class CopyWriter(Struct, frozen=True, kw_only=True):
@@ -107,3 +110,39 @@ class ExpectedCopy(Struct, frozen=True, kw_only=True):
     name: str
     id: str = ""
     """Empty for an adopted copy. It must exist, and the node gives it an ID and reports that."""
+
+
+class RetainedCopy(Struct, frozen=True, kw_only=True):
+    """Earlier data of a volume, which tasks never use unless a user restores it.
+
+    Data that was replaced is set aside, and has an ID. An *old copy* has no ID, because a move or a
+    recovery has left it under the volume's name on a node that the volume no longer uses.
+    """
+
+    node_id: NodeId
+    """The node that has the files or, for shared storage, that set them aside."""
+    engine: str
+    retained_at_ns: int
+    id: str = ""
+    """The ID of the operation that set the files aside."""
+    subpath: str = ""
+    """The directory of the volume that the files belong to, if they are not the whole volume."""
+    size_bytes: int | None = None
+    """The disk usage, once the node has measured it."""
+    is_partial: bool = False
+    """Whether the files are from an unfinished or failed move, restore or import."""
+    remaining_ns: int | None = None
+    """The time until the copy expires, or None if it never does. Leaders count it down with their
+    monotonic clocks, so a wrong date cannot shorten it.
+    """
+    expires_at_ns: int | None = None
+    """When `remaining_ns` is expected to run out. It is only displayed."""
+    missing_since_ns: int | None = None
+    """Set while the node does not find the files, which may be on a disk that is not mounted."""
+    is_deleting: bool = False
+    """Whether the copy has expired or was removed, and the node has yet to delete the files."""
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the copy can be listed, exported and restored."""
+        return self.missing_since_ns is None and not self.is_deleting

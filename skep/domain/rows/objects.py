@@ -29,7 +29,7 @@ from skep.domain.base import (
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.copies import LossCause, RecordedCopy
+from skep.domain.rows.copies import LossCause, RecordedCopy, RetainedCopy
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause, TaskReason
@@ -684,16 +684,6 @@ class VolumeWriter(Struct, frozen=True, kw_only=True):
     has_members: bool = False
 
 
-class OldCopy(Struct, frozen=True, kw_only=True):
-    """Files that a move has left on a node. Tasks never use them automatically."""
-
-    node_id: NodeId
-    engine: str
-    moved_at_ns: int
-    is_partial: bool = False
-    """Whether the node is the target of an unfinished or failed move, and not a former source."""
-
-
 class Volume(Object, frozen=True, kw_only=True):
     """A named volume, which outlives services and stacks."""
 
@@ -740,7 +730,7 @@ class Volume(Object, frozen=True, kw_only=True):
     """Set while the volume is being backed up, restored from such a backup, or moved."""
     copies: tuple[RecordedCopy, ...] = ()
     """The copies that nodes have reported or a deploy has adopted, one per node and engine."""
-    old_copies: tuple[OldCopy, ...] = ()
+    retained_copies: tuple[RetainedCopy, ...] = ()
     is_moved: bool = False
     """Whether the volume has ever moved, and so may have data where none of its tasks has run."""
 
@@ -752,10 +742,25 @@ class Volume(Object, frozen=True, kw_only=True):
         """Return the record of a node's copy, if there is one."""
         return next((copy for copy in self.copies if copy.node_id == node_id), None)
 
-    def old_copy_on(self, node_id: NodeId) -> OldCopy | None:
+    @property
+    def old_copies(self) -> tuple[RetainedCopy, ...]:
+        """The retained copies that are still under the volume's name on their nodes."""
+        return tuple(copy for copy in self.retained_copies if copy.is_available and not copy.id)
+
+    def without_old_copy(self, node_id: NodeId) -> tuple[RetainedCopy, ...]:
+        """Return `retained_copies` without a node's old copy."""
+        return tuple(copy for copy in self.retained_copies if copy.id or copy.node_id != node_id)
+
+    def old_copy_on(self, node_id: NodeId) -> RetainedCopy | None:
         """Return a node's old copy, unless an operator has assigned slots to those files."""
         copy = next((copy for copy in self.old_copies if copy.node_id == node_id), None)
         return None if copy and any(at.node_id == node_id for at in self.locations) else copy
+
+    @property
+    def is_per_node(self) -> bool:
+        """Whether each node has a separate copy of the files."""
+        has_slots = bool(self.locations) or any(lost.node_name for lost in self.lost)
+        return has_slots or not (self.driver or self.driver_options)
 
     @property
     def is_bind(self) -> bool:

@@ -38,6 +38,8 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     slot: int = 0
     replaces: str = ""
     """The volume of `service` in place of which the run mounts `volume`."""
+    subpath: str = ""
+    """The directory of `volume` that is replaced. By default, it is the whole volume."""
     lost_node: str = ""
     """For a lost volume, the name of the node that had this copy."""
     was_partial: bool = False

@@ -13,7 +13,8 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.backups import Backup, BackupKind
-from skep.domain.rows.objects import OldCopy, Service, Volume
+from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import (
     Operation,
     OperationPhase,
@@ -287,8 +288,8 @@ def test_replica_without_a_copy_does_not_overwrite_another_replica(shell: Shell)
 
 def test_recover_mentions_the_copy_that_a_move_has_left(shell: Shell) -> None:
     other = min({"w1", "w2", "w3"} - {kill_database_node(shell)})
-    copy = OldCopy(node_id=shell.cluster.node(other).id, engine="docker", moved_at_ns=0)
-    shell.cluster.put(get_volume(shell), old_copies=(copy,))
+    copy = RetainedCopy(node_id=shell.cluster.node(other).id, engine="docker", retained_at_ns=0)
+    shell.cluster.put(get_volume(shell), retained_copies=(copy,))
     assert f"node {other} has an old copy of shop_data" in fail(shell, "service recover shop_db")
 
 

@@ -41,7 +41,7 @@ def relocate(volume: Volume, source_id: NodeId, target_id: NodeId) -> Volume:
             replace(location, node_id=target_id) if location.node_id == source_id else location
             for location in volume.locations
         ),
-        old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != target_id),
+        retained_copies=volume.without_old_copy(target_id),
     )
 
 

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import OldCopy, Service, Task, TaskRole
+from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.operations import OperationClaim, OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.explain.conditions import explain_status
@@ -170,9 +171,10 @@ def _dequeue(step: Step[VolumeMove]) -> None:
 def _record_copies(tx: Transaction, move: VolumeMove, node_id: NodeId, *, is_partial: bool) -> None:
     for volume in planning.list_volumes(tx, move):
         engine = dict(move.volumes)[volume.name]
-        copy = OldCopy(node_id=node_id, engine=engine, moved_at_ns=tx.now_ns, is_partial=is_partial)
-        others = (other for other in volume.old_copies if other.node_id != node_id)
-        tx.update(replace(volume, old_copies=(*others, copy)))
+        copy = RetainedCopy(
+            node_id=node_id, engine=engine, retained_at_ns=tx.now_ns, is_partial=is_partial
+        )
+        tx.update(replace(volume, retained_copies=(*volume.without_old_copy(node_id), copy)))
 
 
 # ------------------------------------------------------------------------------- trial tasks

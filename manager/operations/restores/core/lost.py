@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.backups import Backup
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import OldCopy, Service, Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.store.core.tables import View
@@ -94,13 +95,13 @@ def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
         if place.node_id == node_id and (place.service_name, place.slot) in copy.slots
     ]
     lost = (as_lost(volume, place, copy.node_name) for place in places)
-    old_copy = OldCopy(node_id=node_id, engine=places[0].engine, moved_at_ns=tx.now_ns)
+    old_copy = RetainedCopy(node_id=node_id, engine=places[0].engine, retained_at_ns=tx.now_ns)
     tx.update(
         replace(
             without_copies(volume, node_id),
             locations=tuple(place for place in volume.locations if place not in places),
             lost=(*volume.lost, *lost),
-            old_copies=(*volume.old_copies, *(() if volume.is_bind else (old_copy,))),
+            retained_copies=(*volume.retained_copies, *(() if volume.is_bind else (old_copy,))),
         )
     )
 

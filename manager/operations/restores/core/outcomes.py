@@ -92,16 +92,17 @@ def activate(step: Step[Restore]) -> None:
         others = {place.node_id for place in volume.locations} - {restore.node_id}
         partial = tuple(node_id for node_id in volume.partly_restored_on if node_id in others)
         # An interrupted restore may have left the files on a lost node incomplete.
-        old_copies = (
-            replace(copy, is_partial=copy.is_partial or copy.node_id in volume.partly_restored_on)
-            for copy in volume.old_copies
-            if copy.node_id != restore.node_id
+        retained = (
+            replace(copy, is_partial=True)
+            if not copy.id and copy.node_id in volume.partly_restored_on
+            else copy
+            for copy in volume.without_old_copy(restore.node_id)
         )
         volume = replace(
             volume,
             locations=(*volume.locations, *places),
             partly_restored_on=partial,
-            old_copies=tuple(old_copies),
+            retained_copies=tuple(retained),
         )
         tx.update(volume)
         backup = tx.get(Backup, part.backup_id)

@@ -204,7 +204,7 @@ def _list_lost_slots(view: View, restore: Restore) -> list[Task]:
 def _without_old_files(tx: Transaction, restore: Restore) -> View:
     view = Transaction(tx, tx.now_ns)
     for part in restore.parts:
-        view.update(replace(get_volume(tx, part), partly_restored_on=(), old_copies=()))
+        view.update(replace(get_volume(tx, part), partly_restored_on=(), retained_copies=()))
     return view
 
 

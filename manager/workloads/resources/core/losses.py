@@ -75,7 +75,11 @@ def lose_volumes(tx: Transaction, node: Node) -> None:
             former_locations=tuple(
                 former for former in volume.former_locations if former.node_id != node.id
             ),
-            old_copies=tuple(copy for copy in volume.old_copies if copy.node_id != node.id),
+            retained_copies=tuple(
+                copy
+                for copy in volume.retained_copies
+                if copy.node_id != node.id or not volume.is_per_node
+            ),
             lost=(*earlier, *lost.get(volume.id, ())),
             partly_restored_on=without_node(volume, node.id),
         )
@@ -110,7 +114,7 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
         )
         # An operator must restore or accept the files anyway, and the old nodes cannot finish a
         # restore.
-        new.tables.put(replace(restored, partly_restored_on=(), lock=None, old_copies=()))
+        new.tables.put(replace(restored, partly_restored_on=(), lock=None, retained_copies=()))
     return new
 
 
@@ -133,8 +137,7 @@ def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
         )
         remaining = tuple(place for place in volume.lost if place.node_name != name)
         volume = replace(volume, locations=(*volume.locations, *restored), lost=remaining)
-        copies = tuple(copy for copy in volume.old_copies if copy.node_id != node.id)
-        volume = replace(volume, old_copies=copies)
+        volume = replace(volume, retained_copies=volume.without_old_copy(node.id))
     tx.update(volume)
     return volume
 

@@ -14,8 +14,9 @@ from skep.domain.checks.service import check_labels
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node, RemovedVolume
-from skep.domain.rows.objects import Object, OldCopy, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
@@ -172,15 +173,15 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     return RemoveResponse(id=row.id, name=row.name, nodes=nodes)
 
 
-def delete_old_copy(tx: Transaction, volume: Volume, copy: OldCopy) -> None:
+def delete_old_copy(tx: Transaction, volume: Volume, copy: RetainedCopy) -> None:
     """Schedule the deletion of the files that a move has left on a node."""
-    tx.update(replace(volume, old_copies=tuple(old for old in volume.old_copies if old != copy)))
+    tx.update(replace(volume, retained_copies=volume.without_old_copy(copy.node_id)))
     # Only admins move volumes, so this does not count against the owner's limit.
     _delete_data(tx, replace(volume, owner=""), (copy,))
 
 
 def _delete_data(
-    tx: Transaction, row: Volume, places: Iterable[VolumeLocation | OldCopy]
+    tx: Transaction, row: Volume, places: Iterable[VolumeLocation | RetainedCopy]
 ) -> tuple[NodeId, ...]:
     """Schedule the deletion of a volume's data in some places, and return their nodes."""
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}

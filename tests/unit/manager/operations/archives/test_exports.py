@@ -13,7 +13,8 @@ from skep.client import Cluster, FailedPrecondition, OperationFailed, OutcomeUnk
 from skep.domain import dumpfile
 from skep.domain.base import NodeId, pairs, replace
 from skep.domain.messages.execution import ExecOutput, ExecSpec
-from skep.domain.rows.objects import OldCopy, Revision, Task, TaskStatus, Volume, revision_id
+from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.objects import Revision, Task, TaskStatus, Volume, revision_id
 from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.backups import BackupSpec
@@ -188,8 +189,8 @@ def test_files_of_a_service_with_a_dump_need_no_task() -> None:
 def test_old_copy_is_exported_without_commands() -> None:
     async def body(shop: Shop) -> None:
         await shop.deploy((1, "before"), backup=BackupSpec(dump="dump", restore="load"))
-        old_copy = OldCopy(node_id=NodeId("w1"), engine="process", moved_at_ns=1)
-        moved = volume(("db", 1, "w2"), name="rows", old_copies=(old_copy,))
+        old_copy = RetainedCopy(node_id=NodeId("w1"), engine="process", retained_at_ns=1)
+        moved = volume(("db", 1, "w2"), name="rows", retained_copies=(old_copy,))
         await shop.store.update(lambda tx: tx.update(moved))
         await shop.export(node="w1")
         assert not shop.commands
