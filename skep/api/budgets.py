@@ -147,7 +147,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "PathResponse": {
         "request_id": WORD,
         "statuses": Budget(items=PATHS_LIMIT),
-        "volumes": Budget(length=1 * KIB, items=PATHS_LIMIT),
+        "volumes": Budget(items=2 * PATHS_LIMIT),
+        "unavailable_engines": Budget(length=1 * KIB, items=2),
     },
     "MetricsResponse": {"request_id": WORD, "tasks": Budget(items=5000)},
     "TaskCpu": {"task_id": WORD},

@@ -13,11 +13,13 @@ import re
 from collections.abc import Iterable
 
 from skep.domain.base import Struct, lookup, replace
+from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Task, TaskRole, Volume
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.spec.storage import LOCAL, Mount, MountKind
-from skep.domain.volumes import is_node_local
+from skep.domain.volumes import is_node_local, slot_name_of
 
 SYSTEM_PATHS = (
     *("/run", "/var/run", "/proc", "/sys", "/dev", "/tmp/.X11-unix"),
@@ -120,6 +122,42 @@ def storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
 def writable_storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
     """Return a service's writable data mounts."""
     return tuple(storage for storage in storage_of(spec) if storage.is_writable)
+
+
+def has_identity(spec: ServiceSpec, storage: Storage) -> bool:
+    """Return whether each copy of a service's storage must stay the same from task to task.
+
+    Storage that starts empty by design is exempt, and so is storage that no node holds. A volume
+    that mounts a device is only a definition; a host path behind it is listed separately.
+    """
+    if not (spec.mode.is_counted and storage.is_local):
+        return False
+    if storage.kind is StorageKind.BIND:
+        return storage.is_writable and storage.name != "/"
+    return not {"type", "device"} & dict(storage.mount.driver_options).keys()
+
+
+def list_copies(spec: ServiceSpec, task: Task, stack: str, node: Node) -> dict[str, bool]:
+    """Return the copies that the leader must record before a task starts on a node.
+
+    Each volume name or host path maps to whether the task writes to it. Nodes and the leader both
+    use this function, because a task waits until its assignment lists all of these copies. A
+    one-off run does not wait, as its service may be exempt.
+    """
+    if task.role is TaskRole.TRIAL:
+        return {}
+    copies = dict.fromkeys((name for _, name in task.volumes), True)
+    for storage in storage_of(spec):
+        if not (storage.name and has_identity(spec, storage)):
+            continue
+        name = slot_name_of(replace(storage.mount, source=storage.name), spec, task, stack, node)
+        if name and storage.kind is StorageKind.BIND:
+            name = normalize_path(name)
+            if filesystem_of(node, name) is not Filesystem.LOCAL:
+                continue
+        if name:
+            copies[name] = copies.get(name, False) or storage.is_writable
+    return copies
 
 
 def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from skep.domain.base import Struct, TaskId
 from skep.domain.messages.paths import PathRequest, PathResponse
+from skep.domain.rows.copies import LocalCopy
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.errors import Retryable
 from skep.runtime.env import Env
@@ -93,12 +94,12 @@ class Engines:
 
     async def _probe(self, request: PathRequest) -> PathResponse:
         statuses = await self._host_paths.probe(request.paths)
-        found: list[str] = []
+        found: list[LocalCopy] = []
 
         async def find_volumes(docker: DockerEngine) -> None:
             for name in request.volumes:
                 if await docker.has_volume(name):
-                    found.append(name)
+                    found.append(LocalCopy(name=name, engine=docker.name))
 
         if self.docker is not None and request.volumes:
             with contextlib.suppress(Retryable, TimeoutError):

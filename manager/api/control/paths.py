@@ -81,7 +81,7 @@ class PathProber:
                     if (sessions := self._leader.dispatcher) is not None:
                         response = await sessions.query_paths(node_id, message)
                         statuses[node_id] = dict(zip(paths, response.statuses, strict=False))
-                        volumes[node_id] = response.volumes
+                        volumes[node_id] = tuple(copy.name for copy in response.volumes)
                         return
                 await self._env.clock.sleep(RETRY_INTERVAL_S)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.rows.copies import LocalCopy
 
 PROBE_ATTRIBUTE = "paths.probe"
 """A node attribute that is present if the agent responds to a `PathRequest`."""
@@ -33,7 +34,7 @@ class PathRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     paths: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
-    """Names of volumes to look for in the node's container engine."""
+    """Names of volumes to look for in the node's engines."""
 
 
 class PathStatus(Struct, frozen=True, kw_only=True):
@@ -49,5 +50,7 @@ class PathResponse(Struct, frozen=True, kw_only=True):
 
     request_id: str
     statuses: tuple[PathStatus, ...] = ()
-    volumes: tuple[str, ...] = ()
-    """The requested volumes that are known to exist."""
+    volumes: tuple[LocalCopy, ...] = ()
+    """The requested volumes that exist, in any engine."""
+    unavailable_engines: tuple[str, ...] = ()
+    """The engines that could not be queried for volumes."""

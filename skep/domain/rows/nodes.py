@@ -9,6 +9,7 @@ from typing import NamedTuple
 from skep.domain.address import VXLAN_PORT, WIREGUARD_PORT, is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup, replace
 from skep.domain.mesh import MeshLocation
+from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.datapaths import PathFault
 from skep.domain.rows.objects import Object
 from skep.domain.spec.service import PROCESS
@@ -186,6 +187,10 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     """
     requested_at_ns: int = 0
     """Tells the deletions of one volume apart. A node can have several copies of it over time."""
+    copy: ExpectedCopy | None = None
+    """The recorded copy. The node deletes no other copy. Without a record, it deletes only a copy
+    that Skep has used, or that is empty.
+    """
 
 
 class Machine(Struct, frozen=True, kw_only=True):

@@ -125,7 +125,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         BOUNDED: "error",
         SCALAR: "is_local",
     },
-    "PathResponse": {MATCHED: "request_id volumes", NESTED: "statuses"},
+    "PathResponse": {MATCHED: "request_id unavailable_engines", NESTED: "statuses volumes"},
     "MetricsResponse": {MATCHED: "request_id", VALIDATED: "at_ns", NESTED: "tasks router"},
     "TaskCpu": {MATCHED: "task_id", SCALAR: "cpu_ns"},
     "RouterCounters": {MATCHED: "epoch", NESTED: "services"},
