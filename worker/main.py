@@ -48,6 +48,7 @@ from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.memlock import lock_code
+from skep.runtime.pressure import DEFAULT_DISK_PERCENT
 from skep.runtime.processlog import configure_logging
 from skep.runtime.shutdown import run_daemon, stop_on_signals
 from skep.worker.adapters.backups import LazyBackupJobs
@@ -77,7 +78,6 @@ from skep.worker.adapters.watchdog import FencingWatchdogs
 from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT
 from skep.worker.engine.adapters import kernelfiles
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.cgroups import UsageReader

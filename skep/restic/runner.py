@@ -17,6 +17,8 @@ from skep.domain.messages.backups import BackupResult, Repository
 from skep.restic.backend import find_executable, open_backend
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits, ResticProcess, start_process
+from skep.runtime.pressure import Pressure
+from skep.runtime.space import NoSpace, SpaceGuard
 
 T = TypeVar("T")
 
@@ -222,6 +224,8 @@ class Restic:
         with contextlib.ExitStack() as stack:
             cache = ""
             with contextlib.suppress(OSError):
+                if not self.root:
+                    SpaceGuard(tempfile.gettempdir()).check()
                 cache = stack.enter_context(
                     tempfile.TemporaryDirectory("", "skep-restic-", parent, True)
                 )
@@ -240,6 +244,8 @@ class Restic:
             command = (find_executable("restic", "restic"),)
         cache_option = f"--cache-dir={cache.removeprefix(self.root)}" if cache else "--no-cache"
         async with contextlib.AsyncExitStack() as stack:
+            if cache and not self.root:
+                await stack.enter_async_context(_limit_cache(cache))
             try:
                 backend = stack.enter_context(open_backend(self.repository, self.root))
                 argv = (*command, cache_option, *backend.arguments, *arguments)
@@ -249,6 +255,15 @@ class Restic:
             except (OSError, ValueError) as error:
                 raise ResticError(Failure.OTHER, f"cannot start it: {error}") from None
             yield process
+
+
+@contextlib.asynccontextmanager
+async def _limit_cache(cache: str) -> AsyncIterator[None]:
+    try:
+        async with SpaceGuard(cache, Pressure.CRITICAL).watch():
+            yield
+    except NoSpace as error:
+        raise ResticError(Failure.OTHER, f"its cache does not fit: {error}") from None
 
 
 def _list_cached(cache: str) -> list[str]:

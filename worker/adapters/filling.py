@@ -11,11 +11,15 @@ from __future__ import annotations
 import os
 import posixpath
 from collections.abc import Collection
+from pathlib import Path
 
 from skep.domain.messages.execution import VolumeAction, VolumeJob
 from skep.errors import Retryable
 from skep.runtime.env import Env
+from skep.runtime.pressure import Pressure
+from skep.runtime.space import NoSpace, SpaceGuard
 from skep.worker.adapters.volumes import CONFINE_SCRIPT, VolumeProcess, start_volume_process
+from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.programs import Program
 from skep.worker.storage.core.driver import MountSource
@@ -97,6 +101,16 @@ class ConfinedFiller:
             *_arguments(volume),
             directory,
         )
+        if "bind" in volume.options.split(","):
+            # The task cannot start without these files, so they may use more of the disk.
+            guard = SpaceGuard(volume.device, Pressure.CRITICAL)
+            try:
+                if size_bytes := await self._work.in_thread(directory_bytes, Path(directory)):
+                    await self._work.in_thread(guard.check, size_bytes)
+            except NoSpace as error:
+                return str(error)
+            except OSError:
+                pass  # Mounting the volume reports the cause.
         return (await self._run(name, args, COPY_DEADLINE_S))[1]
 
     async def _run(self, name: str, args: tuple[str, ...], deadline_s: float) -> tuple[str, str]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,16 +18,15 @@ from functools import partial
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.runtime.pressure import DiskUsage, Pressure, pressure_of
+from skep.runtime.space import read_disk
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.diskspace import (
     DiskAlarms,
     DiskCondition,
-    DiskUsage,
     FinishedTask,
-    Pressure,
     finished_tasks,
     large_task_bytes,
-    pressure_of,
 )
 from skep.worker.engine.protocol import ImageLeftovers, TaskLeftovers
 
@@ -52,16 +50,7 @@ def read_usage(paths: Sequence[str]) -> list[DiskUsage]:
     for path in paths:
         # The directory may not exist yet, or belong to an engine on another machine.
         with contextlib.suppress(OSError):
-            stats = os.statvfs(path)
-            usage = DiskUsage(
-                path=path,
-                device=os.stat(path).st_dev,
-                used_bytes=(stats.f_blocks - stats.f_bfree) * stats.f_frsize,
-                free_bytes=stats.f_bavail * stats.f_frsize,
-                used_inodes=max(stats.f_files - stats.f_ffree, 0),
-                free_inodes=stats.f_favail if stats.f_files else 0,
-            )
-            usages.append(usage)
+            usages.append(read_disk(path))
     return usages
 
 

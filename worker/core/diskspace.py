@@ -1,111 +1,36 @@
-"""Computes disk pressure and node disk conditions, and ranks finished tasks for removal."""
+"""Computes node disk conditions, and ranks finished tasks for removal."""
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import TaskId
 from skep.domain.rows.states import TaskState
+from skep.runtime.pressure import (
+    CRITICAL_PERCENT,
+    DEFAULT_DISK_PERCENT,
+    RECOVERY_FACTOR,
+    DiskUsage,
+    describe_shortage,
+)
 from skep.worker.core.stopping import retained_volumes
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.protocol import FULL_BYTES, ExistingTask
+from skep.worker.engine.protocol import ExistingTask
 
-DEFAULT_DISK_PERCENT = 85
-# On a small disk, a single task can easily fill the last 15%. Keep half of such a disk free, up to
-# this amount. This also leaves a manager on the same disk well above its minimum of 128 MiB of free
-# space.
-MIN_HEADROOM_BYTES = 1 << 30
-MIN_HEADROOM_INODES = 100_000
-# With this much free space on a large disk, keeping logs is preferred over freeing space.
-AMPLE_BYTES = 10 << 30
-CRITICAL_PERCENT = 95
-CRITICAL_BYTES = 2 << 30
 # A finished task is considered large once it reaches the smaller of these limits.
 LARGE_TASK_BYTES = 100 << 20
 LARGE_TASK_PERCENT = 5
-FULL_INODES = 128
-# To prevent flapping, a full disk accepts tasks again only once its free space exceeds the limit by
-# this factor.
-RECOVERY_FACTOR = 1.25
 # Warnings start this many points below `disk_percent` and change in steps of this size, because
 # each change makes the node register again.
 WARNING_STEP_PERCENT = 5
 WARNING_HYSTERESIS_PERCENT = 2
 
 
-class Pressure(enum.IntEnum):
-    """How urgently a file system needs space."""
-
-    NONE = 0
-    MILD = 1
-    """Above `disk_percent`, but the disk is so large that plenty of space remains."""
-    HIGH = 2
-    CRITICAL = 3
-
-
-@dataclass(frozen=True, slots=True)
-class DiskUsage:
-    """Usage of the file system that contains `path`, as `df` reports it.
-
-    Free amounts exclude what is reserved for root. Both inode counts are 0 on file systems without
-    an inode limit, such as btrfs.
-    """
-
-    path: str
-    device: int
-    used_bytes: int
-    free_bytes: int
-    used_inodes: int = 0
-    free_inodes: int = 0
-
-    @property
-    def size_bytes(self) -> int:
-        """The usable size."""
-        return self.used_bytes + self.free_bytes
-
-    @property
-    def bytes_percent(self) -> float:
-        """The percentage of space in use."""
-        return 100 * self.used_bytes / max(self.size_bytes, 1)
-
-    @property
-    def inodes_percent(self) -> float:
-        """The percentage of inodes in use."""
-        return 100 * self.used_inodes / max(self.used_inodes + self.free_inodes, 1)
-
-
-def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
-    """Return a file system's pressure level. A `disk_percent` of 0 disables pressure."""
-    if not disk_percent or not usage.size_bytes:
-        return Pressure.NONE
-    is_critical = usage.bytes_percent >= CRITICAL_PERCENT and usage.free_bytes < CRITICAL_BYTES
-    if is_critical or usage.inodes_percent >= CRITICAL_PERCENT or _shortage(usage, RECOVERY_FACTOR):
-        return Pressure.CRITICAL
-    headroom_bytes = min(MIN_HEADROOM_BYTES, usage.size_bytes // 2)
-    headroom_inodes = min(MIN_HEADROOM_INODES, (usage.used_inodes + usage.free_inodes) // 2)
-    has_headroom = usage.free_bytes >= headroom_bytes and usage.free_inodes >= headroom_inodes
-    if usage.inodes_percent > disk_percent or not has_headroom:
-        return Pressure.HIGH
-    if usage.bytes_percent > disk_percent:
-        return Pressure.HIGH if usage.free_bytes < AMPLE_BYTES else Pressure.MILD
-    return Pressure.NONE
-
-
 def large_task_bytes(usages: Iterable[DiskUsage]) -> int:
     """Return the size threshold for large finished tasks on the given file systems."""
     limits = (usage.size_bytes * LARGE_TASK_PERCENT // 100 for usage in usages)
     return max(min((LARGE_TASK_BYTES, *limits)), 1)
-
-
-def _shortage(usage: DiskUsage, factor: float) -> str:
-    """Describe a file system's space or inode exhaustion, or return "" if there is none."""
-    if usage.size_bytes and usage.free_bytes < FULL_BYTES * factor:
-        return "is full"
-    if usage.used_inodes and usage.free_inodes < FULL_INODES * factor:
-        return "is out of inodes"
-    return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +71,9 @@ class DiskAlarms:
         problems, warnings, full = list[str](), list[str](), set[int]()
         self._steps = {device: self._step(usage) for device, usage in by_device.items()}
         for device, usage in by_device.items():
-            if shortage := _shortage(usage, RECOVERY_FACTOR if device in self._full else 1.0):
+            if shortage := describe_shortage(
+                usage, RECOVERY_FACTOR if device in self._full else 1.0
+            ):
                 full.add(device)
                 texts = problems if device in agent_devices else warnings
                 texts.append(f"the disk containing {usage.path} {shortage}")

@@ -21,12 +21,6 @@ from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Rejected
 
-FULL_BYTES = 8 << 20
-"""A disk with less free space than this is considered full.
-
-This is enough for the agent's and netproxy's state files in a large cluster, or for a container.
-"""
-
 Report = Callable[[str], None]
 """A callback that reports progress to users. It never blocks, and the latest report wins."""
 

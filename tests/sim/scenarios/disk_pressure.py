@@ -20,9 +20,10 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.runtime.env import Env
+from skep.runtime.pressure import DEFAULT_DISK_PERCENT, DiskUsage
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer
 from skep.worker.agent.agent import Agent
-from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT, DiskCondition, DiskUsage
+from skep.worker.core.diskspace import DiskCondition
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.operator_services import with_release

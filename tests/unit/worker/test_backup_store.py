@@ -21,10 +21,10 @@ from skep.domain.messages.backups import Repository
 from skep.domain.messages.peers import PeerLink, StoreJob
 from skep.errors import Rejected
 from skep.rpc.tunnel import open_tunnel
+from skep.runtime.pressure import DiskUsage
 from skep.worker.backups.adapters import store
 from skep.worker.backups.adapters.rest import LOCKS_LIMIT
 from skep.worker.backups.adapters.store_jobs import StoreJobs
-from skep.worker.core.diskspace import DiskUsage
 from skep.worker.engine.protocol import Execution
 from tests.support.peers import PeerNetwork, run_with_peers
 

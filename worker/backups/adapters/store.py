@@ -21,7 +21,8 @@ from skep.domain.messages.peers import StoreJob
 from skep.errors import Rejected
 from skep.explain.text import data_size
 from skep.runtime.diskwork import make_directory, sync_directory
-from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT, DiskUsage, Pressure, pressure_of
+from skep.runtime.pressure import DEFAULT_DISK_PERCENT, Pressure, pressure_of
+from skep.runtime.space import read_disk
 
 KINDS = ("data", "index", "keys", "locks", "snapshots")
 DEFAULT_LIMIT_PERCENT = 25
@@ -204,16 +205,3 @@ def remove_file(path: Path) -> int:
     # After a power failure, an index must not reappear without the data that it lists.
     sync_directory(path.parent)
     return max(size_bytes, BLOCK_BYTES)
-
-
-def read_disk(directory: Path) -> DiskUsage:
-    """Return the usage of the file system that contains a directory."""
-    stats = os.statvfs(directory)
-    return DiskUsage(
-        path=str(directory),
-        device=stats.f_fsid,
-        used_bytes=(stats.f_blocks - stats.f_bfree) * stats.f_frsize,
-        free_bytes=stats.f_bavail * stats.f_frsize,
-        used_inodes=stats.f_files - stats.f_ffree,
-        free_inodes=stats.f_favail,
-    )

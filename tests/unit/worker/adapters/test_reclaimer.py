@@ -13,9 +13,10 @@ from skep.domain.base import TaskId, replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import Retryable
+from skep.runtime.pressure import DiskUsage
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.diskspace import DiskUsage, finished_tasks
+from skep.worker.core.diskspace import finished_tasks
 from skep.worker.core.state import AgentState
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState

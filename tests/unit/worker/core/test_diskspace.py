@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.worker.core.diskspace import DiskAlarms, DiskCondition, DiskUsage, Pressure, pressure_of
+from skep.runtime.pressure import DiskUsage, Pressure, pressure_of
+from skep.worker.core.diskspace import DiskAlarms, DiskCondition
 
 MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
 

@@ -14,6 +14,7 @@ from typing import Any
 from skep.domain.base import TaskId, replace
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.runtime.pressure import FULL_BYTES
 from skep.worker.engine.adapters.stopping import TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import Explanation
@@ -46,7 +47,7 @@ from skep.worker.engine.docker.core.state import (
     removed_exit,
 )
 from skep.worker.engine.network import TaskNetwork
-from skep.worker.engine.protocol import FULL_BYTES, Exit
+from skep.worker.engine.protocol import Exit
 from skep.worker.storage.adapters.storage import Storage
 
 log = logging.getLogger(__name__)

@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from skep.domain.bundles import Entry
+from skep.runtime.pressure import Pressure
+from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 
 # All are next to a volume's data directory, so tasks cannot reach them, and the engine deletes
 # them with the volume.
@@ -110,6 +112,8 @@ def seed_subpath(data: Path, subpath: str, list_entries: Callable[[], Sequence[E
 
 
 def _write_durably(root: Path, entries: Sequence[Entry], offset: tuple[int, int]) -> None:
+    size_bytes = sum(len(entry.data) + BLOCK_BYTES for entry in entries)
+    SpaceGuard(str(root.parent), Pressure.CRITICAL).check(size_bytes, len(entries))
     write_tree(root, entries, offset)
     for entry in entries:
         if not stat.S_ISLNK(entry.mode):
