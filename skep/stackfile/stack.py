@@ -339,6 +339,7 @@ def _build_stack(
             item.spec.name for item in services if not item.has_explicit_replicas
         ),
         dependencies=tuple(spec for spec, _ in order),
+        external_volumes=context.volumes.select_external(m.source for r in runs for m in r.mounts),
     )
     return ParsedStack(
         with_steps(stack),

@@ -61,6 +61,11 @@ class Volumes:
         owned = (volume for volume in self.by_key.values() if not volume.is_external)
         return {("volume", volume.name): volume.cursor.location() for volume in owned}
 
+    def select_external(self, used: Iterable[str]) -> tuple[str, ...]:
+        """Return the names of the external volumes among `used`."""
+        external = {volume.name for volume in self.by_key.values() if volume.is_external}
+        return tuple(sorted(external.intersection(used)))
+
     def warn_unused(self, used: Iterable[str]) -> None:
         """Warn about volumes that no service uses."""
         names = set(used)

@@ -123,7 +123,9 @@ def stack_values(
             "services": services,
             "networks": _networks(spec, defined("network", names.networks)),
             "volumes": {
-                key: _volume(volumes[name], "" if name in kept_whole else prefix + key)
+                key: _external(name, key)
+                if name in spec.external_volumes
+                else _volume(volumes[name], "" if name in kept_whole else prefix + key)
                 for name, key in defined("volume", names.volumes).items()
             },
             "configs": _files("config", defined("config", names.configs), origins, prefix),

@@ -1,4 +1,4 @@
-"""Probes the nodes for the host paths and volumes of a stack before it is deployed or planned."""
+"""Probes the nodes for the host paths and volumes of a request before it is applied or planned."""
 
 from __future__ import annotations
 
@@ -9,16 +9,20 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from skep.domain.base import NodeId, Struct
+from skep.domain.hostpaths import find_path_uses
 from skep.domain.identity import Caller
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.paths import PathRequest, PathStatus
+from skep.domain.messages.files import CreateVolumeRequest
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.rows.nodes import Node, NodeState
 from skep.errors import Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.store import Store
-from skep.manager.workloads.stacks.core.foreign_volumes import volumes_to_probe
+from skep.manager.orchestration.identity.meter import UserMeter
+from skep.manager.workloads.images.core.digests import specs_of
+from skep.manager.workloads.stacks.core.adoption import volumes_to_probe
 from skep.manager.workloads.stacks.core.path_survey import (
-    NO_SURVEY,
     PathSurvey,
     can_probe,
     paths_to_probe,
@@ -36,12 +40,13 @@ RETRY_INTERVAL_S = 0.1
 
 
 class PathProber:
-    """Queries all nodes for the host paths in a deploy request."""
+    """Queries all nodes for the host paths and the volumes in a request."""
 
-    def __init__(self, env: Env, store: Store, leader: LeaderClient) -> None:
+    def __init__(self, env: Env, store: Store, leader: LeaderClient, meter: UserMeter) -> None:
         self._env = env
         self._store = store
         self._leader = leader
+        self._meter = meter
 
     async def survey_during(
         self, work: Awaitable[T], request: Struct, caller: Caller | None
@@ -49,53 +54,76 @@ class PathProber:
         """Await `work`, and return its result with what the nodes report in the meantime.
 
         Paths are probed only for deploys by admins. Anyone else could otherwise learn which files
-        exist. Volumes are probed for everyone, because their names belong to the stack.
+        exist. Volumes are probed for everyone, and `adoption` decides what the caller learns.
 
         Raises:
             CallError: The cluster has no quorum.
         """
-        is_limited = caller is not None and caller.identity.role.is_limited
-        if not isinstance(request, DeployStackRequest):
-            return await work, NO_SURVEY
-        has_paths = not is_limited and paths_to_probe(self._store.tables, request.spec)
-        if not (has_paths or volumes_to_probe(self._store.tables, request.spec)):
-            return await work, PathSurvey(is_allowed=not is_limited)
-        survey = self._env.spawn("paths", self._survey(request, is_allowed=not is_limited))
+        if not _has_storage(request):
+            is_deploy = isinstance(request, DeployStackRequest)
+            return await work, PathSurvey(is_allowed=is_deploy and not is_limited(caller))
+        survey = self._env.spawn("paths", self._survey(request, caller))
         try:
             return await work, await survey
         finally:
             if not survey.cancel() and not survey.cancelled():
                 survey.exception()  # The error of `work` takes precedence.
 
-    async def _survey(self, request: DeployStackRequest, *, is_allowed: bool) -> PathSurvey:
+    async def _survey(self, request: Struct, caller: Caller | None) -> PathSurvey:
         await catch_up(self._store)
-        paths = paths_to_probe(self._store.tables, request.spec) if is_allowed else ()
-        names = volumes_to_probe(self._store.tables, request.spec)
-        volumes: dict[NodeId, tuple[str, ...]] = {}
-        statuses: dict[NodeId, dict[str, PathStatus]] = {}
+        view, paths, is_allowed = self._store.tables, tuple[str, ...](), False
+        if isinstance(request, DeployStackRequest) and not is_limited(caller):
+            paths, is_allowed = paths_to_probe(view, request.spec), True
+        with self._meter.time(caller):
+            names = self._meter.run_limited_for(caller, lambda: volumes_to_probe(view, request))
+        nodes = [node for node in view.all(Node) if can_probe(node)] if paths or names else []
+        message = PathRequest(request_id=self._env.ids.new_id(), paths=paths, volumes=names)
+        responses = await self._query(nodes, message)
+        volumes = {}
+        for node in (node for node in nodes if node.id in responses):
+            response = responses[node.id]
+            # By the time of the transaction, the node may have deleted what it has just reported.
+            wanted = set(names).difference(removed.name for removed in node.removed_volumes)
+            copies = [copy for copy in response.volumes if copy.name in wanted]
+            for engine in node.description.engines:
+                if engine not in response.unavailable_engines:
+                    volumes[node.id, engine] = [copy for copy in copies if copy.engine == engine]
+        statuses = {
+            node_id: dict(zip(paths, response.statuses, strict=False))
+            for node_id, response in responses.items()
+        }
+        return PathSurvey(statuses, is_allowed, names, volumes)
+
+    async def _query(self, nodes: list[Node], message: PathRequest) -> dict[NodeId, PathResponse]:
+        """Return the responses of the nodes that respond in time."""
+        responses: dict[NodeId, PathResponse] = {}
 
         async def query(node_id: NodeId) -> None:
-            while node_id not in statuses:
-                message = PathRequest(request_id=self._env.ids.new_id(), paths=paths, volumes=names)
+            while True:
                 with contextlib.suppress(Retryable):
                     if (sessions := self._leader.dispatcher) is not None:
-                        response = await sessions.query_paths(node_id, message)
-                        statuses[node_id] = dict(zip(paths, response.statuses, strict=False))
-                        volumes[node_id] = tuple(copy.name for copy in response.volumes)
+                        responses[node_id] = await sessions.query_paths(node_id, message)
                         return
                 await self._env.clock.sleep(RETRY_INTERVAL_S)
 
         queries = [
             self._env.spawn(f"paths/{node.id}", query(node.id))
-            for node in self._store.tables.all(Node)
-            if can_probe(node) and node.state is not NodeState.DOWN
+            for node in nodes
+            if node.state is not NodeState.DOWN
         ]
         try:
             if queries:
                 await self._env.clock.within(PROBE_DEADLINE_S, asyncio.wait(queries))
         except TimeoutError:
-            log.info("stack=%s paths=%d why=not all nodes responded", request.spec.name, len(paths))
+            log.info("nodes=%d responses=%d why=probe timed out", len(queries), len(responses))
         finally:
             for task in queries:
                 task.cancel()
-        return PathSurvey(statuses=statuses, is_allowed=is_allowed, volumes=volumes)
+        return responses
+
+
+def _has_storage(request: Struct) -> bool:
+    """Return whether a request may need a probe, regardless of the cluster's state."""
+    specs = specs_of(request)
+    has_mounts = any(spec.task.run.mounts or find_path_uses(spec) for spec in specs)
+    return has_mounts or isinstance(request, CreateVolumeRequest)

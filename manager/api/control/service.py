@@ -60,7 +60,7 @@ from skep.manager.workloads.resources.core import (
     volumes,
 )
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.stacks.core import oneoffs, stack_updates
+from skep.manager.workloads.stacks.core import adoption, oneoffs, stack_updates
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 from skep.runtime.env import CallHandler, Env
 
@@ -105,7 +105,7 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         files.remove_secret,
         files.set_registry,
         files.remove_registry,
-        volumes.create_volume,
+        adoption.create_volume,
         volumes.remove_volume,
         volumes.renew_volume,
         registry.remove_image,
@@ -152,7 +152,7 @@ class Control:
         self._store = store
         self._leader = leader
         self._images = ImageResolver(env, store, leader)
-        self._paths = PathProber(env, store, leader)
+        self._paths = PathProber(env, store, leader, self._meter)
         self._rate_limiter = RateLimiter()
         self._owners = LiveIndex(store, quotas.UsageIndex)
         store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
@@ -212,7 +212,7 @@ class Control:
         hints = _hints(change)
         sources = {"new_id": self._env.ids.new_id, "new_key": self._new_unlock_key}
         generators = {name: source for name, source in sources.items() if name in hints}
-        has_images = digests.has_specs(hints["request"])
+        is_probed = digests.has_specs(hints["request"]) or "survey" in hints
 
         async def handle(data: bytes) -> bytes:
             request = self._decode(hints["request"], data)
@@ -230,7 +230,7 @@ class Control:
                 self._check_early(caller, method, request)
 
             # This can take seconds, so it must happen outside the transaction.
-            pins, survey = await self._query_nodes(request, authorize) if has_images else ({}, None)
+            pins, survey = await self._query_nodes(request, authorize) if is_probed else ({}, None)
             inputs = {**generators, "survey": survey} if "survey" in hints else generators
 
             def run(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Any:
@@ -264,7 +264,7 @@ class Control:
     async def _query_nodes(
         self, request: Struct, authorize: Callable[[], None]
     ) -> tuple[Mapping[str, digests.Pin] | None, PathSurvey]:
-        """Resolve a request's images and probe for its host paths, concurrently."""
+        """Resolve a request's images and probe for its paths and volumes, concurrently."""
         resolution = self._images.resolve(request, authorize)
         return await self._paths.survey_during(resolution, request, current_caller.get())
 
@@ -375,6 +375,8 @@ class Control:
         match response:
             case DeployStackResponse():
                 return replace(response, stack=cast("Any", self._refresh(response.stack)))
+            case Service() if service := view.get(Service, response.id):
+                return replace(service, notes=response.notes) if response.notes else service
             case Object():
                 return view.get(type(response), response.id) or response
             case ConfigView() if config := view.get(Config, response.config.id):

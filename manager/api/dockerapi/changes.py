@@ -104,7 +104,7 @@ class WriteHandlers:
             ),
             Service,
         )
-        return json_response({"ID": created.id, "Warnings": None}, 201)
+        return json_response({"ID": created.id, "Warnings": list(created.notes) or None}, 201)
 
     async def _update_service(self, request: Request, ref: str) -> Response:
         await self._context.authorize("UpdateService")
@@ -114,16 +114,17 @@ class WriteHandlers:
             if index != spec_index(self._context.tables, service):
                 raise OutOfSequence
             try:
-                await self._write_service(request, service)
+                notes = await self._write_service(request, service)
             except CallError as error:
                 if error.code is not Code.ABORTED:
                     raise
                 await self._context.barrier.wait(after_write=True)
             else:
-                return json_response({"Warnings": None})
+                return json_response({"Warnings": list(notes) or None})
         raise OutOfSequence
 
-    async def _write_service(self, request: Request, service: Service) -> None:
+    async def _write_service(self, request: Request, service: Service) -> tuple[str, ...]:
+        """Update or roll back a service, and return the notes on the change."""
         if request.query.get("rollback") == "previous":
             if service.previous_revision is None:
                 message = f"service {service.id} does not have a previous spec"
@@ -131,11 +132,10 @@ class WriteHandlers:
             rollback = control.RollbackServiceRequest(
                 request_id=self._new_id(), ref=service.id, version=service.version
             )
-            await self._call(f"{CONTROL}RollbackService", rollback, Service)
-            return
+            return (await self._call(f"{CONTROL}RollbackService", rollback, Service)).notes
         spec = self._parse_spec(request, service)
         if spec == service.spec:
-            return
+            return ()
         await self._store_credentials(request, spec)
         current_stack = stack_name(self._context.tables, service)
         update = control.UpdateServiceRequest(
@@ -145,7 +145,7 @@ class WriteHandlers:
             version=service.version,
             stack=current_stack or requests.stack_from_labels(spec.labels),
         )
-        await self._call(f"{CONTROL}UpdateService", update, Service)
+        return (await self._call(f"{CONTROL}UpdateService", update, Service)).notes
 
     def _parse_spec(self, request: Request, service: Service | None = None) -> ServiceSpec:
         """Convert the request body to a service spec.

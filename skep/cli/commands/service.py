@@ -219,6 +219,8 @@ async def _storage_notes(
     """
     from skep.cli.cluster import storage_notes
 
+    for note in (note for service in services for note in service.notes):
+        output.note(f"skep: {note}")
     specs = [service.spec for service in services if service.spec.replicas]
     await storage_notes.print_placement(cluster, specs)
     yield

@@ -278,8 +278,7 @@ async def _volumes_to_remove(
 ) -> tuple[VolumeView, ...]:
     """Return the volumes to remove with the stacks, after asking for confirmation.
 
-    Only volumes named after their stack are included, because other volumes may predate it. Raises
-    Failure if the user declines.
+    Only volumes that the stacks have created are included. Raises Failure if the user declines.
     """
     if options.detach:
         raise Failure(
@@ -295,14 +294,20 @@ async def _volumes_to_remove(
     volumes = []
     for view in await cluster.volumes.list():
         stack, name = view.volume.stack, view.volume.name
-        if stack not in options.names or view.volume.is_bind:
+        is_mounted = not stack_services.isdisjoint(view.services)
+        if view.volume.is_bind or not (stack in options.names or is_mounted):
             continue
         if other_services := set(view.services) - stack_services:
             output.note(
                 f"kept volume {name}, which is also used by {', '.join(sorted(other_services))}"
             )
-        elif not view.volume.is_stack_owned:
-            output.note(f"kept volume {name}: its name does not have the stack prefix")
+        elif stack and stack not in options.names:
+            output.note(f"kept volume {name}, which belongs to stack {stack}")
+        elif not stack or not view.volume.is_stack_owned:
+            reason = "its name does not have the stack prefix"
+            if view.volume.is_external or not stack:
+                reason = "it is external, or the stack did not create it"
+            output.note(f"kept volume {name}: {reason}; to delete it: skep volume rm {name}")
         else:
             volumes.append(view)
     files = await deletion.describe_volume_data(cluster, volumes)

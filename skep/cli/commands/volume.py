@@ -46,6 +46,8 @@ def create(options: VolumeCreateOptions) -> None:
         view = await cluster.volumes.create(
             options.name, driver=options.driver, options=driver_options, labels=labels
         )
+        for note in view.notes:
+            output.note(f"skep: {note}")
         print(view.volume.name)
 
     session.run(options, script)

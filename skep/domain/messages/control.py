@@ -634,7 +634,7 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     disk_alerts: Pairs = ()
     """Nodes of the stack with full or nearly full disks, as (name, alert)."""
     path_notes: tuple[str, ...] = ()
-    """Notes and warnings on host paths: where they were found, and which ones are created."""
+    """Notes and warnings on volumes and host paths: which ones exist, and which are created."""
     mounts: tuple[MountOutcome, ...] = ()
     """What each of the request's `local_paths` became."""
     image_notes: tuple[str, ...] = ()

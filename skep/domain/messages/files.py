@@ -126,6 +126,8 @@ class VolumeView(Struct, frozen=True, kw_only=True):
 
     volume: Volume
     services: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    """In the response to a create request, notes and warnings on existing files."""
 
 
 class CreateVolumeRequest(Struct, frozen=True, kw_only=True):

@@ -195,6 +195,10 @@ class Service(Object, frozen=True, kw_only=True):
     """The virtual IPs allocated so far on the service's networks. Empty in dnsrr mode."""
     image_problem: str = ""
     """Why the image name could not be resolved at its registry."""
+    notes: tuple[str, ...] = ()
+    """Notes and warnings on the request that created or updated the service. Only its response has
+    them.
+    """
     job: JobStatus | None = None
     """The runs of a job. Jobs have no `update`."""
     claims: tuple[Claim, ...] = ()
@@ -731,6 +735,10 @@ class Volume(Object, frozen=True, kw_only=True):
     copies: tuple[RecordedCopy, ...] = ()
     """The copies that nodes have reported or a deploy has adopted, one per node and engine."""
     retained_copies: tuple[RetainedCopy, ...] = ()
+    is_external: bool = False
+    """Whether the volume is not its stack's to delete: its files were adopted, a stack file has
+    declared it as external, or a user has restored a backup into it under a new name.
+    """
     is_moved: bool = False
     """Whether the volume has ever moved, and so may have data where none of its tasks has run."""
 
@@ -775,7 +783,8 @@ class Volume(Object, frozen=True, kw_only=True):
 
         A volume that is not named after the stack may have existed before it.
         """
-        return self.anonymous is not None or self.name.startswith(f"{self.stack}_")
+        is_named = self.anonymous is not None or self.name.startswith(f"{self.stack}_")
+        return is_named and not self.is_external
 
 
 class Registry(Object, frozen=True, kw_only=True):

@@ -552,6 +552,10 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     """Bind mount sources to create as directories if no node has them, as Compose does for the
     short syntax. Applies only to a deploy by an admin, and is not stored.
     """
+    external_volumes: tuple[str, ...] = ()
+    """The mounted volumes that must already exist, and that are not deleted with the stack. The
+    list is not stored.
+    """
     watch_ns: int | None = None
     """How long a release is watched for crash loops after its rollout. Defaults to
     `DEFAULT_WATCH_NS`, and 0 disables the watch.

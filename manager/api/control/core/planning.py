@@ -102,7 +102,9 @@ _CHANGES_WITH_TASKS = (
 
 
 def _only_records_paths(before: Object | None, after: Object | None) -> bool:
-    """Return whether a write only updates where a stack's host paths were found."""
+    """Return whether a write only updates where a stack's volumes and host paths were found."""
+    if isinstance(after, Volume):
+        return True
     if not (isinstance(before, Stack) and isinstance(after, Stack)):
         return False
     restamped = replace(before, version=after.version, updated_at_ns=after.updated_at_ns)

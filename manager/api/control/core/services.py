@@ -59,13 +59,17 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.volumes import with_drivers
+from skep.manager.workloads.stacks.core import adoption
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
+from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.stacks.core.stack_updates import restart_dependents
 
 NewId = Callable[[], str]
 
 
-def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId) -> Service:
+def create_service(
+    tx: Transaction, request: CreateServiceRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
+) -> Service:
     """Create a service.
 
     Raises:
@@ -83,10 +87,12 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
-    return add_service(tx, spec, new_id, stack_id, "spec")
+    return _adopt_volumes(tx, add_service(tx, spec, new_id, stack_id, "spec"), survey, new_id)
 
 
-def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId) -> Service:
+def update_service(
+    tx: Transaction, request: UpdateServiceRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
+) -> Service:
     """Update a service's spec.
 
     Raises:
@@ -114,7 +120,14 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     changed = change_service(tx, service, spec)
     check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
-    return changed
+    return _adopt_volumes(tx, changed, survey, new_id)
+
+
+def _adopt_volumes(tx: Transaction, service: Service, survey: PathSurvey, new_id: NewId) -> Service:
+    """Adopt the volumes of a service that has been written, and return it with the notes."""
+    change = adoption.Change(revisions.stack_name(tx, service), {"spec": service.spec})
+    notes = adoption.adopt_volumes(tx, change, survey, new_id)
+    return replace(service, notes=(*service.notes, *notes)) if notes else service
 
 
 def _check_group(spec: ServiceSpec, stack: str) -> None:

@@ -53,8 +53,8 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.stacks.core import (
+    adoption,
     docker_stacks,
-    foreign_volumes,
     partial_deploy,
     partial_rollback,
     previews,
@@ -91,7 +91,8 @@ def deploy_stack(
     request = replace(request, spec=partial_deploy.whole_spec(tx, request))
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
-    request = replace(request, spec=replace(request.spec, created_paths=()))
+    external = frozenset(request.spec.external_volumes)
+    request = replace(request, spec=replace(request.spec, created_paths=(), external_volumes=()))
     check_git_commit(request.git_commit)
     resolved, mounts = project_mounts.resolve_mounts(
         tx, request.spec, in_place=host_paths.in_place, is_plan=is_plan
@@ -122,7 +123,6 @@ def deploy_stack(
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     if not request.rollback:
-        foreign_volumes.check(tx, request.spec.name, written, survey)
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, orphans)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
@@ -138,15 +138,13 @@ def deploy_stack(
     for field, spec in written.items():
         writer.write(spec, field)
     if is_changed or writer.before or removed or _is_unfinished(stack):
-        for spec in request.spec.services:
-            stack_changes.hand_over_ports(tx, spec, removed)
-        update = stack_updates.start_update(tx, stack, writer.before, removed, request)
-        stack = replace(stack, update=update)
-        tx.update(stack)
+        stack = _start_update(tx, stack, request, writer.before, removed)
+    change = adoption.Change(stack.name, written, external, request.rollback)
+    volume_notes = adoption.adopt_volumes(tx, change, survey, new_id)
     stack, path_notes = host_paths.apply(stack)
     return DeployStackResponse(
         stack=stack,
-        path_notes=path_notes,
+        path_notes=(*volume_notes, *path_notes),
         backup_notes=backup_notes,
         created=tuple(writer.created),
         updated=tuple(writer.updated),
@@ -160,6 +158,21 @@ def deploy_stack(
         mounts=mounts,
         renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
     )
+
+
+def _start_update(
+    tx: Transaction,
+    stack: Stack,
+    request: DeployStackRequest,
+    before: dict[str, int | None],
+    removed: tuple[str, ...],
+) -> Stack:
+    """Start the stack's update, and return the stack. For `before`, see `_ServiceWriter`."""
+    for spec in request.spec.services:
+        stack_changes.hand_over_ports(tx, spec, removed)
+    stack = replace(stack, update=stack_updates.start_update(tx, stack, before, removed, request))
+    tx.update(stack)
+    return stack
 
 
 def _mark_abandoned_images(tx: Transaction, old: Stack, restored: StackSpec) -> None:

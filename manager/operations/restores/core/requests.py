@@ -212,7 +212,7 @@ def _create_volume(
         raise failed_precondition(
             f"the name {name!r} belongs to stack {other!r}; use a name that starts with '{stack}_'"
         )
-    volume = Volume(id=VolumeId(id_), name=name, stack=stack)
+    volume = Volume(id=VolumeId(id_), name=name, stack=stack, is_external=bool(request.to))
     source = tx.named(Volume, request.volume)
     if source.driver == SHARED if source else not series.node_name:
         volume = replace(volume, driver=SHARED)

@@ -216,7 +216,7 @@ def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:
     slot_tasks = [task for task in tasks if task.slot == place.slot]
     if not slot_tasks or min(task.created_at_ns for task in slot_tasks) > volume.created_at_ns:
         return True
-    if volume.is_moved:
+    if volume.is_moved or volume.is_external:
         return True
     # These rows may have been created later than the data.
     if volume.is_bind or volume.anonymous is not None:

@@ -8,31 +8,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from skep.domain.base import NodeId, ServiceId, TaskId, replace
+from skep.domain.base import NodeId, replace
 from skep.domain.colocation import colocated_with
 from skep.domain.filesystems import is_network_path
 from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses, uses_subpath
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import HostPathState
 from skep.domain.options.option import with_value
-from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import HostPath, Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested, normalize_path, storage_of
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.core.filters import TaskRequirements, incompatibility
 from skep.manager.orchestration.services.revisions import needs_new_tasks, spec_of
 from skep.manager.workloads.stacks.core.in_place import describe_copies, find_in_place
 from skep.manager.workloads.stacks.core.path_changes import check_creation
 from skep.manager.workloads.stacks.core.path_rules import Nodes, PathDecision, PathFacts, decide
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey, paths_to_probe
+from skep.manager.workloads.stacks.core.path_survey import (
+    PathSurvey,
+    eligible_nodes,
+    paths_to_probe,
+)
 
 # The stack's row must fit into a command. A shortened list still names only suitable nodes.
 NODE_IDS_LIMIT = 8192
-
-_ANY_TASK = Task(id=TaskId(""), service_id=ServiceId(""), service_name="", revision=0, slot=0)
 
 
 class HostPathChecker:
@@ -95,7 +96,7 @@ class HostPathChecker:
             if not uses_subpath(spec.task):
                 continue
             nodes, plain = tuple(self._tx.all(Node)), with_value(spec, "task.run.mounts", ())
-            if _eligible_nodes(nodes, (plain,)) and not _eligible_nodes(nodes, (spec,)):
+            if eligible_nodes(nodes, (plain,)) and not eligible_nodes(nodes, (spec,)):
                 problem = (
                     "'volume.subpath' requires Docker 26 or Podman 6, which no node that can run "
                     "the service has; upgrade an engine, or use a separate volume"
@@ -156,7 +157,7 @@ class HostPathChecker:
         cluster = {node.id: node for node in self._tx.all(Node)}
         nodes = tuple(cluster.values())
         group = (spec, *colocated_with(spec, stack.spec.services, nodes))
-        eligible = _eligible_nodes(nodes, group) or _eligible_nodes(nodes, (spec,))
+        eligible = eligible_nodes(nodes, group) or eligible_nodes(nodes, (spec,))
         pinned = self._pinned_nodes(group)
         written = {use.path for others in uses.values() for use in others if use.is_writable}
         for use in uses[spec.name]:
@@ -252,21 +253,6 @@ class HostPathChecker:
                     f"storage ({places}); move the files to one node"
                 )
                 yield self._report(spec, index, problem)
-
-
-def _eligible_nodes(nodes: tuple[Node, ...], specs: tuple[ServiceSpec, ...]) -> Nodes:
-    """Return the nodes that could run all of these services, now or once they are available.
-
-    Draining a node that is down declares that its files are not needed.
-    """
-    requirements = [TaskRequirements(_ANY_TASK, spec.task) for spec in specs]
-    return frozenset(
-        node.id
-        for node in nodes
-        if node.runs_tasks
-        and not (node.state is NodeState.DOWN and node.availability is Availability.DRAIN)
-        and all(incompatibility(node, required) is None for required in requirements)
-    )
 
 
 def _uses_path(spec: ServiceSpec, path: str) -> bool:

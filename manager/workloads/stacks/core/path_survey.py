@@ -1,19 +1,22 @@
-"""What the nodes reported about the host paths of a stack that is being deployed."""
+"""What the nodes reported about the host paths and volumes that a request uses."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from skep.domain.base import NodeId, lookup
+from skep.domain.base import NodeId, ServiceId, TaskId, lookup
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.messages.paths import PATHS_LIMIT, PROBE_ATTRIBUTE, PathStatus
-from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service
-from skep.domain.spec.service import StackSpec
+from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Service, Task
+from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.scheduler.core.filters import TaskRequirements, incompatibility
 
 _UNKNOWN = PathStatus()
+_ANY_TASK = Task(id=TaskId(""), service_id=ServiceId(""), service_name="", revision=0, slot=0)
 
 
 @dataclass(frozen=True)
@@ -24,8 +27,10 @@ class PathSurvey:
     """The status of each path, for the nodes that responded."""
     is_allowed: bool = True
     """Whether the caller may have nodes probed and paths created."""
-    volumes: Mapping[NodeId, Sequence[str]] = field(default_factory=dict)
-    """The volumes that nodes have in their engines, out of `volumes_to_probe`."""
+    volume_names: Sequence[str] = ()
+    """The volumes that the nodes were asked for."""
+    volumes: Mapping[tuple[NodeId, str], Sequence[LocalCopy]] = field(default_factory=dict)
+    """The copies of these volumes, for each node and engine that responded."""
 
     def status(self, node_id: NodeId, path: str) -> PathStatus:
         """Return the status of a path on a node, which is unknown if it was not reported."""
@@ -38,6 +43,23 @@ NO_SURVEY = PathSurvey(is_allowed=False)
 def can_probe(node: Node) -> bool:
     """Return whether a node's agent can be probed. It must be configured with Docker."""
     return lookup(node.description.attributes, PROBE_ATTRIBUTE) is not None
+
+
+def is_given_up(node: Node) -> bool:
+    """Return whether a node is down and drained, which declares that its files are not needed."""
+    return node.state is NodeState.DOWN and node.availability is Availability.DRAIN
+
+
+def eligible_nodes(nodes: tuple[Node, ...], specs: tuple[ServiceSpec, ...]) -> frozenset[NodeId]:
+    """Return the nodes that could run all of these services, now or once they are available."""
+    requirements = [TaskRequirements(_ANY_TASK, spec.task) for spec in specs]
+    return frozenset(
+        node.id
+        for node in nodes
+        if node.runs_tasks
+        and not is_given_up(node)
+        and all(incompatibility(node, required) is None for required in requirements)
+    )
 
 
 def paths_to_probe(view: View, stack: StackSpec) -> tuple[str, ...]:

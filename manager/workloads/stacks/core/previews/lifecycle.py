@@ -48,8 +48,10 @@ def check(view: View, old: Stack | None, request: DeployStackRequest) -> None:
 def _find_conflict(view: View, old: Stack | None, request: DeployStackRequest) -> str:
     if old is not None:
         return old.find_preview_conflict(request.preview)
-    for volume in _volumes(view, request.spec.name):
-        if not volume.is_expired and not volume.is_from_preview:
+    name = request.spec.name
+    for volume in (row for row in view.all(Volume) if row.stack == name):
+        is_usable = volume.is_stack_owned or volume.name.startswith(f"{name}_")
+        if is_usable and not volume.is_expired and not volume.is_from_preview:
             return (
                 f"volume {volume.name!r} holds the data of a removed stack, which the preview "
                 "would use and then delete (if the data is not needed: skep volume rm "
@@ -103,5 +105,5 @@ def find_expiry_blocker(view: View, volume: Volume) -> str:
 
 
 def _volumes(view: View, stack: str) -> list[Volume]:
-    """Return the volumes that have a stack's name prefix. Other volumes may predate the stack."""
+    """Return the volumes that a stack has created."""
     return [row for row in view.all(Volume) if row.stack == stack and row.is_stack_owned]

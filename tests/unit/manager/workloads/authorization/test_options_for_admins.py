@@ -248,7 +248,9 @@ def test_fields_of_other_specs_are_reviewed_as_safe() -> None:
         # An allowance for previews never exceeds the permissions of the user who deploys one.
         StackSpec: "name services networks preserve_replicas dependencies preview_allow omitted "
         # Ignored unless an admin deploys: see `PathProber`.
-        "created_paths watch_ns local_paths",
+        "created_paths "
+        # External volumes only add a check, and are kept when the stack is removed.
+        "external_volumes watch_ns local_paths",
         ConfigSpec: "name data labels is_template",
         # Only labels can be unsafe: see `test_ingress_certificate_requires_access_to_all_stacks`.
         SecretSpec: "name data labels is_template",

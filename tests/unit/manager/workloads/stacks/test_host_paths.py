@@ -32,6 +32,7 @@ from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.scheduler.core.filters import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
@@ -286,7 +287,7 @@ def test_only_admins_probe_and_a_hung_node_is_skipped() -> None:
         async def survey_as(role: Role) -> PathSurvey:
             identity = Identity(cluster_id=ClusterId("c"), role=role, name="anna")
             caller = Caller(identity=identity, serial="1", expires_at_ns=1)
-            prober = PathProber(env, store, leader)
+            prober = PathProber(env, store, leader, UserMeter(env))
             return (await prober.survey_during(env.clock.sleep(0), request, caller))[1]
 
         queried.clear()

@@ -31,9 +31,7 @@ from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.orchestration.volumes.member_data import record_writer
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.volumes import describe_usage, remove_volume
-from skep.manager.workloads.stacks.core.foreign_volumes import volumes_to_probe
 from skep.manager.workloads.stacks.core.partial_rollback import plan_rollback
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import begin, make_volume
 from tests.unit.stackfile.files import load
@@ -164,35 +162,6 @@ def test_requested_stack_rollback_does_not_return_to_an_empty_volume(
     assert stack.update is not None
     base = min(revisions_of(world.tx, stack), key=lambda row: row.number)
     assert bool(plan_rollback(world.tx, stack, stack.update, base).retained) == is_retained
-
-
-@pytest.mark.parametrize(
-    ("volume", "holders", "outcome"),
-    [
-        ("", "n2", "use shop_data-N instead"),
-        ("", "n1 n2 n3", "use shop_data-N instead"),
-        (KEPT, "n2", "start other members without it"),
-        (KEPT, "n1 n2 n3", ""),
-        ("", "", ""),
-    ],
-)
-def test_volume_from_compose_is_not_ignored(
-    world: World, volume: str, holders: str, outcome: str
-) -> None:
-    spec = parse(MEMBERS, THREE, volume=volume)
-    names = volumes_to_probe(world.tx, spec)
-    survey = PathSurvey(volumes={NodeId(name): names for name in holders.split()})
-    request = DeployStackRequest(request_id="r", spec=spec)
-    if outcome:
-        with pytest.raises(CallError, match=f"which Skep did not create, but would {outcome}"):
-            deploy_stack(world.tx, request, world.new_id, survey)
-    else:
-        deploy_stack(world.tx, request, world.new_id, survey)
-        assert not volumes_to_probe(world.tx, spec)
-
-
-def test_nodes_are_not_asked_for_volumes_of_other_stacks(world: World) -> None:
-    assert not volumes_to_probe(world.tx, parse(MEMBERS, volume="{name: bank_data}"))
 
 
 def test_numbered_service_without_members_is_not_guarded(world: World) -> None:

@@ -1,0 +1,11 @@
+"""Decides what a change does with the volumes that nodes had before the cluster used them.
+
+Every request that creates a volume or stores a service's spec applies the same rule. `claims`
+selects the names to probe the nodes for, `inventory` compares their responses with the record,
+`rule` adopts the copies or rejects the change, and `slots` assigns the slots to the copies.
+"""
+
+from skep.manager.workloads.stacks.core.adoption.claims import volumes_to_probe
+from skep.manager.workloads.stacks.core.adoption.rule import Change, adopt_volumes, create_volume
+
+__all__ = ["Change", "adopt_volumes", "create_volume", "volumes_to_probe"]

@@ -1,0 +1,372 @@
+"""Adopts existing volumes for an admin's change, and rejects a change that must not use them.
+
+An adopted copy is recorded as the location of a slot, so the scheduler, backups and moves treat it
+like any other data. Deployers and previews never adopt, because the files may be anyone's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.colocation import must_spread
+from skep.domain.messages.files import CreateVolumeRequest, VolumeView
+from skep.domain.messages.paths import PATHS_LIMIT
+from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
+from skep.domain.rows.objects import Service, Volume, VolumeLocation
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ENGINES, ServiceSpec
+from skep.explain.text import join_names, printable
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.volumes.copies import find_copy
+from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.resources.core import volumes
+from skep.manager.workloads.stacks.core.adoption.claims import (
+    Claim,
+    is_running_with,
+    list_claims,
+    list_unsplit_names,
+    name_in_compose,
+)
+from skep.manager.workloads.stacks.core.adoption.inventory import Inventory, has_data
+from skep.manager.workloads.stacks.core.adoption.slots import Assignment, Conflict, SlotAssigner
+from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
+
+NewId = Callable[[], str]
+
+_CONTAINER_NAME_LIMIT = 128
+
+
+@dataclass(frozen=True)
+class Change:
+    """The services that one request has written."""
+
+    stack: str
+    specs: Mapping[str, ServiceSpec]
+    """The specs, by their field path in the request."""
+    external: Collection[str] = ()
+    """The volumes that must already exist."""
+    is_rollback: bool = False
+
+
+def adopt_volumes(
+    tx: Transaction, change: Change, survey: PathSurvey, new_id: NewId
+) -> tuple[str, ...]:
+    """Apply the rule after the services have been written, and return notes for the user.
+
+    A conflict never prevents a rollback or a scale-down, and is only a warning there.
+
+    Raises:
+        CallError: A service cannot use an existing volume, or an external volume does not exist.
+    """
+    for row in filter(None, (tx.named(Volume, name) for name in change.external)):
+        if row.stack == change.stack and row.is_stack_owned:
+            tx.update(replace(row, is_external=True))
+    if not survey.volume_names:
+        return ()
+    adopter = _Adopter(tx, change, survey, new_id)
+    # The services with the fewest choices go first, and the others follow their data.
+    for field, spec in sorted(
+        change.specs.items(), key=lambda item: (must_spread(item[1]), item[1].mode.is_job)
+    ):
+        try:
+            adopter.adopt(spec)
+        except Conflict as conflict:
+            old = adopter.find_previous(spec)
+            if not change.is_rollback and (old is None or spec.replicas >= old.spec.replicas):
+                _authorize(tx)
+                message = f"{field}: service {spec.name!r}: {conflict}"
+                raise failed_precondition(message, field) from None
+            adopter.notes.append(f"warning: {spec.name}: {conflict}")
+    return adopter.finish()
+
+
+def create_volume(
+    tx: Transaction, request: CreateVolumeRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
+) -> VolumeView:
+    """Create a volume as `volumes.create_volume` does, and adopt its files if a node has them.
+
+    Raises:
+        CallError: The files exist on several nodes or are in use, or the caller is a deployer.
+    """
+    view = volumes.create_volume(tx, request, new_id)
+    notes = _adopt_unused(tx, request.name, survey)
+    return replace(view, volume=tx.named(Volume, request.name) or view.volume, notes=notes)
+
+
+def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, ...]:
+    row = tx.named(Volume, name)
+    if row is None or name not in survey.volume_names or row.locations or row.lost:
+        return ()
+    inventory = Inventory(tx, survey)
+    found = [
+        (node_id, copies[node_id])
+        for engine in ENGINES
+        if (copies := inventory.find_unknown(name, engine))
+        for node_id in inventory.list_distinct(copies, engine)
+    ]
+    found = [(node_id, copy) for node_id, copy in found if has_data(copy)] or found[:1]
+    silent = {node_id for engine in ENGINES for node_id in inventory.list_silent(engine)}
+    notes = [_describe_silence(inventory, silent, [name])] if silent else []
+    if not found:
+        return tuple(notes)
+    where = inventory.name_nodes(node_id for node_id, _ in found)
+    try:
+        if is_limited(tx.caller):
+            raise Conflict(f"{_describe_unknown(name)}; ask an admin, or use another name")
+        if len(found) > 1:
+            raise Conflict(
+                f"volume {name} exists on {where}, and the copies may differ; to choose one, "
+                "deploy a service that mounts it with a placement constraint"
+            )
+        node_id, copy = found[0]
+        _check_unused(inventory, node_id, copy)
+    except Conflict as conflict:
+        _authorize(tx)
+        raise failed_precondition(f"name: {conflict}", "name") from None
+    tx.update(_with_adopted(row, "", Assignment(node_id, copy, 0)))
+    return (f"note: adopted the existing volume {name} on {where}", *notes)
+
+
+def _authorize(tx: Transaction) -> None:
+    """Deny a change that its caller may not make, before an error reveals what nodes have."""
+    if (user := permissions.limited_user(tx, tx.caller)) is not None:
+        permissions.check_writes(tx, user)
+
+
+class _Adopter:
+    """Applies the rule to the services of one change, and collects `notes`."""
+
+    def __init__(self, tx: Transaction, change: Change, survey: PathSurvey, new_id: NewId) -> None:
+        self.notes: list[str] = []
+        self._tx = tx
+        self._change = change
+        self._probed = frozenset(survey.volume_names)
+        self._new_id = new_id
+        self._inventory = Inventory(tx, survey)
+        self._stack = stack = tx.named(Stack, change.stack)
+        self._is_preview = stack is not None and stack.expires_at_ns is not None
+        self._may_adopt = not (self._is_preview or is_limited(tx.caller))
+        self._written = {new.name: old for old, new in tx.rows() if isinstance(new, Service)}
+        # For each engine, the volumes that had no data when the request arrived.
+        self._new: dict[str, dict[str, None]] = {}
+
+    def find_previous(self, spec: ServiceSpec) -> Service | None:
+        """Return a service as it was before the change."""
+        old = self._written.get(spec.name, self._tx.named(Service, spec.name))
+        return old if isinstance(old, Service) else None
+
+    def adopt(self, spec: ServiceSpec) -> None:
+        """Record the copies that a service adopts. Raise Conflict if it must not be deployed."""
+        claims = [
+            claim
+            for claim in list_claims(self._tx, spec, self._change.stack)
+            if not self._probed.isdisjoint(claim.names)
+            # Recovery and running operations decide where such a volume's data is.
+            and not any(row.lost or row.lock for row in self._inventory.list_rows(claim))
+        ]
+        self._check_split(spec)
+        for claim in claims:
+            if any(row.locations for row in self._inventory.list_rows(claim)):
+                self._check_recorded(spec, claim)
+            if not self._has_places(spec, claim):
+                self._check_new(spec, claim)
+        if not (claims and self._may_adopt):
+            return
+        peers = () if self._stack is None else self._stack.spec.services
+        assigner = SlotAssigner(self._tx, self._inventory, spec, peers)
+        assignments = assigner.assign(claims, self._change.external)
+        for item in assignments:
+            _check_unused(self._inventory, item.node_id, item.copy)
+        if assigner.incomplete:
+            self._report_incomplete(spec, assigner.incomplete[0].name)
+        self._record(spec, assignments)
+        for claim in claims:
+            self.notes += () if self._has_places(spec, claim) else self._warn_empty(spec, claim)
+
+    def _has_places(self, spec: ServiceSpec, claim: Claim) -> bool:
+        rows = self._inventory.list_rows(claim)
+        return any(
+            row.former_locations or self._inventory.list_places(row, spec.task.engine)
+            for row in rows
+        )
+
+    def _check_recorded(self, spec: ServiceSpec, claim: Claim) -> None:
+        """Check that no other container uses recorded data that a service starts to write to."""
+        if not (claim.storage.is_writable and spec.replicas):
+            return
+        if is_running_with(self._tx, self.find_previous(spec), claim):
+            return
+        for row in self._inventory.list_rows(claim):
+            for node_id, copy in self._inventory.find(row.name, spec.task.engine).items():
+                if row.is_located_on(node_id):
+                    # The name of the container is not a deployer's business.
+                    _check_unused(self._inventory, node_id, copy, is_named=self._may_adopt)
+
+    def _check_new(self, spec: ServiceSpec, claim: Claim) -> None:
+        """Check a volume that has no recorded data."""
+        engine, inventory = spec.task.engine, self._inventory
+        self._new.setdefault(engine, {}).update(dict.fromkeys(claim.names))
+        for name in () if self._may_adopt else claim.names:
+            if inventory.find_unknown(name, engine):
+                remedy = "ask an admin to deploy it once, or use another volume name"
+                remedy = "choose another name for the preview" if self._is_preview else remedy
+                raise Conflict(f"{_describe_unknown(name)}; {remedy}")
+        is_needed = claim.slot is None or claim.slot <= max(spec.replicas, 1)
+        if claim.storage.name not in self._change.external or not is_needed:
+            return
+        if inventory.list_rows(claim) or any(inventory.find(n, engine) for n in claim.names):
+            return
+        name, silent = claim.names[0], inventory.list_silent(engine)
+        if silent:
+            raise Conflict(
+                f"external volume {name} was not found, but {inventory.name_nodes(silent)} did "
+                "not respond; try again later or, to start with an empty volume, create it: skep "
+                f"volume create {name}"
+            )
+        raise Conflict(
+            f"external volume {name} not found on any node for engine {engine!r}; correct its "
+            f"name, or create it: skep volume create {name}"
+        )
+
+    def _check_split(self, spec: ServiceSpec) -> None:
+        """Check that new members do not start on separate volumes in place of an existing one."""
+        old, engine = self.find_previous(spec), spec.task.engine
+        if old is not None and old.spec.has_members:
+            return
+        for name in list_unsplit_names(spec, self._change.stack):
+            copies = self._inventory.find_unknown(name, engine)
+            first = self._tx.named(Volume, f"{name}-1")
+            is_split = first is not None and (first.locations or first.lost or first.last_writer)
+            if is_split or self._inventory.find(f"{name}-1", engine):
+                continue
+            if nodes := [node_id for node_id, copy in copies.items() if has_data(copy)]:
+                where = f" on {self._inventory.name_nodes(nodes)}" if self._may_adopt else ""
+                raise Conflict(_describe_members(name, where, f"use {name}-N instead"))
+
+    def _report_incomplete(self, spec: ServiceSpec, name: str) -> None:
+        where = f" on {self._inventory.name_nodes(self._inventory.find(name, spec.task.engine))}"
+        if spec.has_members:
+            raise Conflict(_describe_members(name, where, "start other members without it"))
+        self.notes.append(
+            f"warning: {spec.name}: volume {name} exists only{where}, so the replicas on other "
+            "nodes start with an empty volume"
+        )
+
+    def _warn_empty(self, spec: ServiceSpec, claim: Claim) -> Iterator[str]:
+        """Name the files that a user may expect in a volume that starts empty."""
+        name = claim.name or claim.names[0]
+        lowercase = name_in_compose(name, self._change.stack)
+        for other, engine in dict.fromkeys((n, e) for n in (name, lowercase) for e in ENGINES):
+            copies = self._inventory.find_unknown(other, engine)
+            if nodes := [node_id for node_id, copy in copies.items() if has_data(copy)]:
+                reason = "the service cannot run there"
+                if engine != spec.task.engine:
+                    reason = f"only services with engine {engine!r} can mount it"
+                elif other != name:
+                    reason = f"it belongs to the stack name {self._change.stack.lower()}"
+                yield (
+                    f"warning: {spec.name}: volume {name} starts empty; {other} has files on "
+                    f"{self._inventory.name_nodes(nodes)}, but {reason}"
+                )
+
+    def _record(self, spec: ServiceSpec, assignments: Sequence[Assignment]) -> None:
+        nodes: dict[str, list[NodeId]] = {}
+        for item in assignments:
+            row = self._ensure_row(item.copy.name)
+            self._tx.update(_with_adopted(row, spec.name, item))
+            nodes.setdefault(row.name, []).append(item.node_id)
+        is_pinned = spec.mode.is_counted and any(item.slot is not None for item in assignments)
+        self.notes += (
+            f"note: {spec.name}: adopted the existing volume {name} on "
+            f"{self._inventory.name_nodes(node_ids)}{', and runs there' if is_pinned else ''}"
+            for name, node_ids in nodes.items()
+        )
+
+    def _ensure_row(self, name: str) -> Volume:
+        row = self._tx.named(Volume, name)
+        if row is None:
+            row = Volume(id=VolumeId(self._new_id()), name=name, stack=self._change.stack)
+            self._tx.create(row)
+        return row
+
+    def finish(self) -> tuple[str, ...]:
+        """Account for the nodes that did not respond, and return all notes."""
+        for engine, names in self._new.items():
+            if not (silent := self._inventory.list_silent(engine)):
+                continue
+            self.notes.append(_describe_silence(self._inventory, silent, list(names)))
+            for name in names:
+                # A later report is compared only with a row. A deployer's row for a name outside
+                # the stack would make that name pass as the deployer's.
+                if self._may_adopt or name.startswith(f"{self._change.stack}_"):
+                    self._ensure_row(name)
+        if len(self._probed) == PATHS_LIMIT:
+            self.notes.append(f"warning: nodes were checked for only {PATHS_LIMIT} of the volumes")
+        return tuple(dict.fromkeys(self.notes))
+
+
+def _with_adopted(row: Volume, service_name: str, item: Assignment) -> Volume:
+    """Return a volume with a copy assigned to a slot."""
+    node_id, engine = item.node_id, item.copy.engine
+    old = find_copy(row, node_id, engine)
+    if old is None or old.state is CopyState.UNKNOWN:
+        record = RecordedCopy(node_id=node_id, engine=engine, id=item.copy.id, is_adopted=True)
+        copies = (*(copy for copy in row.copies if copy is not old), record)
+        row = replace(row, copies=copies, is_external=True)
+    place = VolumeLocation(
+        service_name=service_name, slot=item.slot or 0, node_id=node_id, engine=engine
+    )
+    if item.slot is None:
+        return replace(row, former_locations=(*row.former_locations, place))
+
+    def is_superseded(other: VolumeLocation) -> bool:
+        if other.node_id == node_id:
+            return not other.service_name or (other.service_name, other.slot) == (
+                service_name,
+                place.slot,
+            )
+        # The slot has been waiting for another unknown copy.
+        record = find_copy(row, other.node_id, engine)
+        is_waiting = record is not None and record.state is CopyState.UNKNOWN
+        return is_waiting and other.service_name == service_name
+
+    return replace(row, locations=(*(at for at in row.locations if not is_superseded(at)), place))
+
+
+def _check_unused(
+    inventory: Inventory, node_id: NodeId, copy: LocalCopy, *, is_named: bool = True
+) -> None:
+    """Raise Conflict if a container that is not a task mounts a copy."""
+    if not copy.foreign_user:
+        return
+    name = printable(copy.foreign_user[:_CONTAINER_NAME_LIMIT])
+    raise Conflict(
+        f"volume {copy.name} is in use on {inventory.name_nodes((node_id,))} by "
+        f"{f'container {name}, which' if is_named else 'a container that'} Skep does not manage; "
+        "stop it first, for example with 'docker compose down' (without -v)"
+    )
+
+
+def _describe_unknown(name: str) -> str:
+    return f"volume {name} already exists on a node, and deployers and previews cannot adopt it"
+
+
+def _describe_members(name: str, where: str, outcome: str) -> str:
+    return (
+        f"volume {name} has data{where}, which Skep did not create, but the service would "
+        f"{outcome}; to keep the data, first deploy the service as it ran before, without "
+        f"x-members, and then add x-members and set 'name: \"{name}\"' on the volume; to start "
+        "without it, give the volume another key in the file"
+    )
+
+
+def _describe_silence(inventory: Inventory, nodes: Collection[NodeId], names: Sequence[str]) -> str:
+    return (
+        f"warning: {inventory.name_nodes(nodes)} did not respond, and may have data in "
+        f"{join_names(names)}; such a copy is not used, and 'skep volume ls' lists it once the "
+        "node reports it"
+    )
