@@ -375,14 +375,17 @@ class Volumes(ResourceClient):
                 await _read_output(operation)
         return await self._remove("RemoveVolume", volume.id)
 
-    async def renew(self, ref: str, *, node: str = "", accept_partial: bool = False) -> VolumeView:
+    async def renew(
+        self, ref: str, *, node: str = "", empty: bool = False, accept_partial: bool = False
+    ) -> VolumeView:
         """Unblock tasks that are waiting for a lost or partially restored volume.
 
-        By default, slots that lost the volume with a removed node start with an empty volume.
+        By default, slots that lost the volume start with an empty volume.
 
         Args:
             ref: Name, ID, or unique ID prefix of the volume.
             node: Use the volume's existing files on this node instead.
+            empty: With `node`, start with an empty volume on that node.
             accept_partial: Accept the files that an interrupted import or restore left behind.
 
         Returns:
@@ -391,12 +394,14 @@ class Volumes(ResourceClient):
         Raises:
             NotFound: The volume or the node does not exist.
             FailedPrecondition: The volume was not lost, is being restored, or is partially restored
-                and requires `accept_partial` or `node`.
+                and requires `accept_partial` or `node`. Also raised if the node has no files to
+                use, or has files although the volume should start empty.
         """
         request = RenewVolumeRequest(
             request_id=self._caller.ids.new_id(),
             ref=ref,
             node=node,
+            empty=empty,
             accept_partial=accept_partial,
         )
         return await self._caller.call("RenewVolume", request, VolumeView)

@@ -109,6 +109,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
     if service.is_removing:
         return _diagnose_removal(inputs)
     findings = [
+        *_data_findings(inputs),
         *_hold_findings(inputs),
         *_budget_findings(inputs),
         *_slot_findings(inputs),
@@ -296,6 +297,11 @@ def _sleep_findings(inputs: DiagnosisInput) -> Iterator[Observation]:
         yield Observation("wake-up", f"cannot wake: {reason}")
     if blocker := sleep.describe_blocker(inputs.service):
         yield Observation("autoscaling", blocker)
+
+
+def _data_findings(inputs: DiagnosisInput) -> list[Observation]:
+    problems = (item for item in inputs.view.problems if item.cause.code is ProblemCode.DATA)
+    return [Observation(subject="data", message=problem.text) for problem in problems]
 
 
 def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:

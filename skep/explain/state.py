@@ -70,6 +70,9 @@ def describe_service(view: ServiceView) -> Description:
     severity, title, _ = PHASES[view.phase]
     if view.phase is Phase.REMOVING:
         return Description(severity, title, "")
+    data = [problem.text for problem in view.problems if problem.cause.code is ProblemCode.DATA]
+    if data and view.is_converged:
+        return Description("bad", "Needs recovery", "; ".join(data))
     if view.service.is_stopped and view.phase is not Phase.RUNNING:
         is_stopping = view.phase is Phase.STARTING
         return (

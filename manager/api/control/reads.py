@@ -33,6 +33,7 @@ from skep.manager.workloads.authorization.core import audit, permissions
 from skep.manager.workloads.authorization.core.redaction import Redactor
 from skep.manager.workloads.images.core import registry
 from skep.manager.workloads.resources.core import autolock, files, networks, storage, volumes
+from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.datapaths import list_path_problems
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.quotas import UsageIndex
@@ -235,6 +236,7 @@ class Reads:
         view, dispatcher = views.status_of(self._tables, service), self._leader.dispatcher
         if at_risk := registry.images_at_risk(self._tables, service):
             view = replace(view, problems=(*view.problems, *at_risk))
+        view = with_data_problems(self._tables, view, views.list_troubled_volumes(self._tables))
         faulty = views.list_faulty_nodes(self._tables)
         if path_problems := list_path_problems(self._tables, service, faulty):
             view = replace(view, path_problems=path_problems)

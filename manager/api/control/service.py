@@ -38,6 +38,7 @@ from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.stored import adds_no_spec
 from skep.manager.api.control.features import CALL_DEADLINE_S, FEATURES, MethodType, get_method_name
 from skep.manager.api.control.images import ImageResolver
+from skep.manager.api.control.lost_files import probe_lost_files
 from skep.manager.api.control.paths import PathProber
 from skep.manager.api.control.reads import Read, Reads
 from skep.manager.cluster.context import ApiContext
@@ -232,6 +233,10 @@ class Control:
             # This can take seconds, so it must happen outside the transaction.
             pins, survey = await self._query_nodes(request, authorize) if is_probed else ({}, None)
             inputs = {**generators, "survey": survey} if "survey" in hints else generators
+            if "findings" in hints:
+                authorize()
+                findings = await probe_lost_files(self._env, self._store, self._leader, request)
+                inputs = {**inputs, "findings": findings}
 
             def run(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Any:
                 def write() -> Any:

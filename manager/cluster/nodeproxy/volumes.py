@@ -103,7 +103,7 @@ class VolumeOperations:
     ) -> None:
         view, action = self.store.tables, request.action
         node = choose_node(view, volume, request, lambda id_: bool(sessions.session_of(id_)))
-        job = build_job(volume, action, is_confined=is_limited(current_caller.get()))
+        job = build_job(volume, action, node.id, is_confined=is_limited(current_caller.get()))
         message = ExecStreamRequest(stream_id=self.env.ids.new_id(), volume=job)
         log.info(
             "volume=%s job=%s node=%s action=%s",

@@ -16,6 +16,7 @@ from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.controllers.notifications.core import infrastructure, outbox
 from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import Condition, Debouncer, State
+from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.controllers.notifications.core.workloads import Workloads
 from skep.manager.database.reconciler.loop import MAX_BUSY_S, Reconciler
 from skep.manager.database.store.core.command import Change
@@ -108,6 +109,7 @@ class Notifier(Reconciler):
             infrastructure.observe_nodes(view, self._leader.unreachable_managers(), now_ns),
             Workloads(view, now_ns).observe(),
             observe_backups(view, now_ns),
+            observe_copies(view),
             infrastructure.observe_certificates(view, now_ns),
         ):
             if condition.state is not State.HEALTHY or view.get(Incident, condition.key):

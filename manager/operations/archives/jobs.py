@@ -73,7 +73,7 @@ async def _send(job: Job[BackupRun], capture: VolumeCapture) -> bool:
         return False
     started_at_ns = context.store.wall_ns
     had_writer = copy is not None and sources.has_writer(view, copy, started_at_ns)
-    files = build_job(source.volume, VolumeAction.EXPORT, is_confined=is_confined)
+    files = build_job(source.volume, VolumeAction.EXPORT, node_id, is_confined=is_confined)
     await capture.read(copy, node_id, _transfer(job, node_id, files))
     return had_writer or (copy is not None and sources.has_writer(view, copy, started_at_ns))
 
@@ -84,7 +84,7 @@ async def import_files(job: Job[Restore]) -> None:
     assert node_id is not None, job.operation.id
     try:
         volume = get_volume(job.execs.store.tables, part)
-        files = build_job(volume, VolumeAction.IMPORT, is_confined=_is_confined(job))
+        files = build_job(volume, VolumeAction.IMPORT, node_id, is_confined=_is_confined(job))
         before_end = partial(job.commit, imports.start_replacing)
         await _transfer(job, node_id, replace(files, engine=part.engine), before_end)
     except (BackupFailed, CallError) as error:

@@ -18,11 +18,13 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.peers import create_link
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.operations.driver import Job
 from skep.manager.operations.moves.core.planning import list_volumes
+from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.runtime.actor import run_concurrently
 
 # Enough for a petabyte, and small enough that sums of sizes fit into a row.
@@ -119,7 +121,11 @@ class Transfer:
         subject = f"node {node_id if node is None else node.name}"
         if sessions is None or sessions.session_of(node_id) is None:
             raise CallError(Code.UNAVAILABLE, f"{subject} is not connected")
-        job = VolumeJob(action=VolumeAction.MEASURE, name=name, engine=engine, transfer=transfer)
+        volume = execs.store.tables.named(Volume, name)
+        copy = None if volume is None else expect_copy(volume, node_id, engine)
+        job = VolumeJob(
+            action=VolumeAction.MEASURE, name=name, engine=engine, copy=copy, transfer=transfer
+        )
         request = ExecStreamRequest(
             stream_id=execs.env.ids.new_id(), task_id=TaskId(""), spec=ExecSpec(argv=()), volume=job
         )

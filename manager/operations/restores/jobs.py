@@ -24,6 +24,7 @@ from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.steps import JobResult
+from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
 from skep.restic.errors import Failure
 
@@ -72,6 +73,7 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         driver=volume.driver,
         driver_options=volume.driver_options,
         engine=part.engine,
+        copy=expect_copy(volume, restore.node_id, part.engine),
         is_confined=is_limited(act_for(Transaction(view, 0), operation.author)),
         keep_previous=is_new_copy or bool(restore.unconfirmed),
     )

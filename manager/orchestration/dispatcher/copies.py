@@ -56,7 +56,7 @@ class CopyTracker:
             return
         disk = disks[report.engine] = read_report(node_id, report)
         for volume in self._store.tables.all(Volume):
-            if volume.name in disk.copies or volume.copy_on(node_id):
+            if volume.name in disk.copies or volume.copy_on(node_id) or volume.lost:
                 self._due.setdefault(volume.name, {}).setdefault(node_id, set()).add(report.engine)
         self.write_due()
 
@@ -86,6 +86,7 @@ class CopyTracker:
     def _compare_volume(self, volume: Volume) -> None:
         """Compare a volume with the nodes that have it, or should have it."""
         recorded = {copy.node_id for copy in volume.copies}
+        recorded.update(lost.location.node_id for lost in volume.lost if lost.location)
         for node_id, disks in self._disks.items():
             if node_id in recorded or any(volume.name in disk.copies for disk in disks.values()):
                 self._due.setdefault(volume.name, {}).setdefault(node_id, set())

@@ -188,7 +188,17 @@ def place_pending(
     if usage.retry and all(result.node_id is None for result in written):
         usage.retry_at_ns = max(usage.retry_at_ns, tx.now_ns + RETRY_DELAY_NS)
     write_locations(tx, volumes, new_id)
-    return written
+    return _restart_deadlines(tx, written)
+
+
+def _restart_deadlines(tx: Transaction, placements: list[Placement]) -> list[Placement]:
+    """Keep the time that placed tasks have waited for lost data from counting against a release."""
+    placed = (placement.task for placement in placements if placement.node_id is not None)
+    waited = (task for task in placed if task.status.cause and task.status.cause.is_data_lost)
+    for service_id in dict.fromkeys(task.service_id for task in waited):
+        if (service := tx.get(Service, service_id)) is not None:
+            tx.update(replace(service, hold_ended_at_ns=tx.now_ns))
+    return placements
 
 
 def _weigh_volumes(placement: Placement, written: Container[str]) -> int:

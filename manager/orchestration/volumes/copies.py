@@ -5,17 +5,20 @@ IDs come only from the reports of nodes; see `skep.manager.orchestration.dispatc
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable
 
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.copies import CopyState, ExpectedCopy, RecordedCopy
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
-from skep.domain.spec.service import ServiceSpec
-from skep.domain.storage import StorageKind, normalize_path, storage_of
-from skep.domain.volumes import slot_name_of
+from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.states import DesiredState
+from skep.domain.storage import list_copies, storage_of
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+
+# Bounds the size of a row. Only the latest recoveries are likely to see their old copy return.
+ABANDONED_LIMIT = 32
 
 
 def expect_copy(volume: Volume, node_id: NodeId | None, engine: str = "") -> ExpectedCopy | None:
@@ -61,40 +64,51 @@ def with_moved_copy(volume: Volume, source_id: NodeId, target_id: NodeId) -> Vol
     return with_new_copy(volume, target_id, copy.engine, is_adopted=copy.is_adopted)
 
 
-def needs_data(view: View, volume: Volume, place: VolumeLocation) -> bool:
+def with_abandoned_copies(volume: Volume, losses: Iterable[LostVolume]) -> Volume:
+    """Return a volume that starts empty, and does not use these lost copies if they return."""
+    ids = (lost.copy_id for lost in losses if lost.location and lost.copy_id)
+    abandoned = tuple(dict.fromkeys((*volume.abandoned_copy_ids, *ids)))
+    return replace(volume, abandoned_copy_ids=abandoned[-ABANDONED_LIMIT:])
+
+
+def stop_lost_tasks(tx: Transaction, volume: Volume, losses: Iterable[LostVolume]) -> None:
+    """Stop the tasks that were running when their copy was lost, because it is being replaced."""
+    for node_id in sorted({lost.location.node_id for lost in losses if lost.location}):
+        for task in find_mounting_tasks(tx, volume.name, node_id):
+            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+
+
+def needs_data(
+    view: View, volume: Volume, place: VolumeLocation, *, with_node: bool = True
+) -> bool:
     """Return whether a slot needs its data, now or after a later scale-up or deploy.
 
-    Global services have a volume on each node, and movable volumes may start empty. A host path
-    that backs a volume is handled together with that volume.
+    Global services have a volume on each node, and movable volumes may start empty. If the data is
+    lost `with_node`, a host path that backs a volume is handled together with that volume.
     """
     service = view.named(Service, place.service_name)
     if service is None:
         return True
     is_exempt = any(
-        (storage.mount.is_movable or storage.is_behind_volume) and storage.may_be(volume.name)
+        (storage.mount.is_movable or (with_node and storage.is_behind_volume))
+        and storage.may_be(volume.name)
         for storage in storage_of(service.spec)
     )
     return service.spec.mode.is_counted and not is_exempt
 
 
-def list_storage_names(spec: ServiceSpec, task: Task, stack: str, node: Node | None) -> list[str]:
-    """Return the local volumes and host paths that a task mounts on a node."""
-    names = [name for _, name in task.volumes]
-    for storage in storage_of(spec):
-        if storage.name and storage.kind is not StorageKind.SHARED:
-            name = slot_name_of(storage.mount, spec, task, stack, node)
-            is_path = bool(name) and storage.kind is StorageKind.BIND
-            names.append(normalize_path(name) if is_path else name)
-    return list(dict.fromkeys(filter(None, names)))
+def list_task_copies(view: View, task: Task, node: Node) -> Collection[str]:
+    """Return the volumes and host paths with an identity that a task mounts on its node."""
+    spec = spec_of(view, task.service_id, task.revision)
+    if spec is None or not (spec.task.run.mounts or task.volumes):
+        return ()
+    return list_copies(spec, task, stack_name(view, view.get(Service, task.service_id)), node)
 
 
-def find_mounting_tasks(view: View, name: str, node_ids: Iterable[NodeId]) -> Iterator[Task]:
-    """Yield the unfinished tasks on these nodes that mount a local volume or host path."""
-    for node_id in node_ids:
-        node = view.get(Node, node_id)
-        for task in view.tasks_of_node(node_id):
-            spec = None if task.is_terminal else spec_of(view, task.service_id, task.revision)
-            if spec is not None and (spec.task.run.mounts or task.volumes):
-                stack = stack_name(view, view.get(Service, task.service_id))
-                if name in list_storage_names(spec, task, stack, node):
-                    yield task
+def find_mounting_tasks(view: View, name: str, node_id: NodeId) -> list[Task]:
+    """Return a node's desired, unfinished tasks that mount a local volume or host path."""
+    node = view.get(Node, node_id)
+    tasks = (
+        task for task in view.tasks_of_node(node_id) if task.is_wanted and not task.is_terminal
+    )
+    return [task for task in tasks if node and name in list_task_copies(view, task, node)]

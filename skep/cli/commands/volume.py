@@ -77,7 +77,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
             node, service = lost.node_name, lost.service_name
             name = f"{service}.{lost.slot}"
             entry = {"node": node, "service": service, "slot": lost.slot, "name": name}
-            entries.append({**entry, "is_lost": True})
+            entries.append({**entry, "is_lost": True, "cause": lost.cause.value})
         # The old name of a renamed service keeps its entry for rollbacks, but the new name owns the
         # data.
         active_nodes = {location["node"] for location in entries if location["service"] in existing}
@@ -123,9 +123,12 @@ def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
     return ", ".join(states)
 
 
+_LOSSES = {"": "", "node": "lost with ", "missing": "missing on ", "replaced": "replaced on "}
+
+
 def _text(locations: list[dict[str, Any]]) -> str:
     return ", ".join(
-        f"{'lost with ' if 'is_lost' in location else ''}{location['node']} ({location['name']})"
+        f"{_LOSSES[location.get('cause', '')]}{location['node']} ({location['name']})"
         if location["service"]
         else "waiting for restore"
         for location in locations
@@ -202,7 +205,10 @@ def recover(options: VolumeRecoverOptions) -> None:
             await cluster.volumes.measure(volume.id, node=options.node or "")
         accept_partial = options.existing and bool(volume.partly_restored_on)
         view = await cluster.volumes.renew(
-            options.name, node=options.node or "", accept_partial=accept_partial
+            options.name,
+            node=options.node or "",
+            empty=options.empty,
+            accept_partial=accept_partial,
         )
         note_lost(view)
 

@@ -149,6 +149,8 @@ class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
     """The node with the copy of the volume to use. By default, the slots start with an empty volume
     on any suitable node.
     """
+    empty: bool = False
+    """With `node`, start with an empty volume on that node instead of using its files."""
     accept_partial: bool = False
     """Accept the partial data left by an interrupted restore."""
 

@@ -229,7 +229,9 @@ class Service(Object, frozen=True, kw_only=True):
     holds: tuple[ServiceHold, ...] = ()
     """The backups, restores and moves that keep some or all slots stopped."""
     hold_ended_at_ns: int = 0
-    """When the last hold ended. The deadlines of updates count from this time at the earliest."""
+    """When the last hold, or a task's wait for lost data, ended. The deadlines of updates count
+    from this time at the earliest.
+    """
     restored_memory_bytes: int = 0
     """The memory that each task reserved when the cluster was restored. It stands in for the lost
     task history when the scheduler exempts replacements from the system's reserve.
@@ -734,6 +736,8 @@ class Volume(Object, frozen=True, kw_only=True):
     """Set while the volume is being backed up, restored from such a backup, or moved."""
     copies: tuple[RecordedCopy, ...] = ()
     """The copies that nodes have reported or a deploy has adopted, one per node and engine."""
+    abandoned_copy_ids: tuple[str, ...] = ()
+    """The lost copies in place of which a user has chosen an empty volume."""
     retained_copies: tuple[RetainedCopy, ...] = ()
     is_external: bool = False
     """Whether the volume is not its stack's to delete: its files were adopted, a stack file has

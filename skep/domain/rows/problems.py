@@ -102,6 +102,8 @@ class ProblemCode(enum.Enum):
     """The task was stopped from outside Skep, or by a shutdown of its engine."""
     HELD = "held"
     """An operation keeps the service's slots stopped."""
+    DATA = "data"
+    """A node has reported a copy of the service's storage as missing, replaced or diverged."""
 
 
 class Cause(Struct, frozen=True, kw_only=True):

@@ -42,13 +42,15 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     """The directory of `volume` that is replaced. By default, it is the whole volume."""
     lost_node: str = ""
     """For a lost volume, the name of the node that had this copy."""
+    is_emptied: bool = False
+    """For a lost volume that starts empty, whether the node has files to set aside first."""
     was_partial: bool = False
     """Whether an earlier, interrupted restore had left the previous files incomplete."""
 
     @property
     def has_data(self) -> bool:
-        """Whether the node has a backup to restore or a dump to load."""
-        return bool(self.backup_id) or self.is_dump
+        """Whether the node has a backup to restore, a dump to load or files to set aside."""
+        return bool(self.backup_id) or self.is_dump or self.is_emptied
 
     @property
     def source(self) -> str:

@@ -83,8 +83,8 @@ def common_status(view: ServiceView, *tasks: Task) -> str:
 
 
 def test_every_problem_code_is_covered() -> None:
-    # These codes have no remedy. The traces of holds and of release watches cover them.
-    others = {ProblemCode.HELD, ProblemCode.INTERRUPTED}
+    # These codes have no remedy. The traces of holds, copies and release watches cover them.
+    others = {ProblemCode.HELD, ProblemCode.DATA, ProblemCode.INTERRUPTED}
     assert TASK_PROBLEMS.keys() | SERVICE_PROBLEMS.keys() | others == set(ProblemCode)
 
 

@@ -26,6 +26,7 @@ from skep.manager.controllers.sleep.core.reports import Reports
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.demand import find_demand, is_needed_for_backup
+from skep.manager.orchestration.volumes.divergence import why_must_keep
 from skep.manager.workloads.resources.core.scaling import apply_decision
 
 # Time for a connection that a node forwarded just before the switch to arrive at its task.
@@ -65,6 +66,7 @@ def advance(
         return
     tasks = [task for task in tx.tasks_of_service(service.id, include_extra=True) if task.is_wanted]
     blocker = _find_incapable_node(service, reports) or _find_missing_data(tasks, reports, activity)
+    blocker = blocker or next(filter(None, (why_must_keep(tx, task) for task in tasks)), "")
     listening = (t.task_id for _, entry in activity for t in entry.tasks if t.is_listening)
     status = replace(
         status,

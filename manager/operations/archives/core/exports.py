@@ -30,6 +30,7 @@ from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.sources import NotReady
 from skep.manager.operations.core.step import NewId, Step, create
+from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
 from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.resources.core.find import find
@@ -115,6 +116,8 @@ def plan(
     if source.copy is not None and source.is_dump:
         node_id, job = sources.plan_job(view, source.copy, now_ns, is_connected)
         return node_id, replace(job, action=BackupAction.EXPORT_DUMP)
+    if reason := diverged_reason(view, source.volume, source.node.id):
+        raise BackupFailed(reason)
     if not is_connected(node_id := source.node.id):
         name = source.node.name
         raise NotReady(f"node {name} is not connected", WaitReason.NODE, name)

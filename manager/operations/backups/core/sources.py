@@ -24,6 +24,8 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.coverage import VolumeCopy, find_tasks
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
+from skep.manager.orchestration.volumes.copies import expect_copy
+from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
 from skep.manager.workloads.authorization.core.permissions import check_rows, check_volume
 from skep.manager.workloads.resources.core import holds
@@ -99,8 +101,10 @@ def plan_job(
     if copy.spec.dump:
         job = _as_dump(job, copy, running)
         _check_awake(view, copy, now_ns)
+    elif reason := diverged_reason(view, volume, node.id):
+        raise BackupFailed(reason)
     check_stop(view, copy, now_ns)
-    return node.id, job
+    return node.id, replace(job, copy=expect_copy(volume, node.id, job.engine))
 
 
 def check_stop(view: View, copy: VolumeCopy, now_ns: int) -> None:

@@ -21,6 +21,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import rolling
 from skep.manager.operations.core.step import NewId, create, list_states
 from skep.manager.operations.reboots.core import checks
+from skep.manager.orchestration.volumes.divergence import why_must_stay_up
 
 # Checking a node reads all tasks. Further nodes are checked only when it is their turn.
 CHECKED_LIMIT = 10
@@ -43,7 +44,7 @@ def select_nodes(view: View, refs: Sequence[str], *, is_all: bool) -> list[Node]
         if not node.is_responsive:
             advice = "start it or remove it" + (", or name the other nodes" if is_all else "")
             raise failed_precondition(f"cannot reboot {node.name}: it is {node.status}; {advice}")
-        if reason := checks.why_unsupported(node):
+        if reason := checks.why_unsupported(node) or why_must_stay_up(view, node.id):
             raise failed_precondition(f"cannot reboot {node.name}: {reason}")
     return nodes
 

@@ -33,6 +33,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims, rolling
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.reboots.core import checks
+from skep.manager.orchestration.volumes.divergence import why_must_stay_up
 from skep.manager.workloads.nodes.core.nodes import with_availability
 from skep.manager.workloads.resources.core.drains import find_drain_wait, list_remaining_tasks
 
@@ -194,7 +195,7 @@ def _find_objection(step: Step[Reboot], node: Node) -> OperationWait | None:
     """Return a problem with the node, or an interruption that has not been accepted."""
     if not node.is_responsive:
         return rolling.wait_for_connection(node)
-    if reason := checks.why_unsupported(node):
+    if reason := checks.why_unsupported(node) or why_must_stay_up(step.tx, node.id):
         detail = f"{node.name} cannot be rebooted: {reason}"
         return OperationWait(reason=WaitReason.RETRY, subject=node.name, detail=detail)
     for interruption in checks.list_interruptions(step.tx, node, step.leader.unreachable):

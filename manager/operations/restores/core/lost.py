@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import NamedTuple
 
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import LostVolume, Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.store.core.tables import View
@@ -22,7 +22,7 @@ from skep.manager.operations.restores.core.selection import (
     list_copy_backups,
     why_unusable,
 )
-from skep.manager.orchestration.volumes.copies import without_copies
+from skep.manager.orchestration.volumes.copies import stop_lost_tasks, without_copies
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import as_lost, only_copies_on
@@ -38,6 +38,12 @@ class StrandedCopy(NamedTuple):
     slots: tuple[Slot, ...]
     down_node_id: NodeId | None = None
     """The node, if the copy has not been recorded as lost yet."""
+
+    @property
+    def reported_loss(self) -> LostVolume | None:
+        """The loss of one of the slots, if the node has reported the copy missing or replaced."""
+        losses = (lost for lost in self.volume.lost if lost.location)
+        return next((lost for lost in losses if lost.node_name == self.node_name), None)
 
 
 def list_current_slots(view: View, copy: StrandedCopy) -> list[Slot]:
@@ -84,6 +90,7 @@ def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
     """Give up a copy on a node that is down. If the node returns, it stops the copy's tasks."""
     node_id = copy.down_node_id
     if node_id is None:
+        stop_lost_tasks(tx, copy.volume, filter(None, [copy.reported_loss]))
         return
     for task in tx.tasks_of_node(node_id):
         if task.is_wanted and (task.as_origin().service_name, task.slot) in copy.slots:
@@ -111,15 +118,19 @@ def start_restore(
     sources: Sequence[tuple[StrandedCopy, Backup | None]],
     new_id: NewId,
     parent_id: str = "",
+    occupied: Container[str] = (),
 ) -> Step[Restore]:
     """Create a queued restore for copies of one group. A copy without a backup starts empty.
 
     Services that depend on the copies' users are held, unless another replica is serving them.
+    `occupied` names the volumes that must be emptied first, because their node may have files.
     """
     restore_id, parts = new_id(), []
     for copy, backup in sources:
         mark_lost(tx, copy)
         part = RestorePart(volume=copy.volume.name, volume_id=copy.volume.id)
+        if (lost := copy.reported_loss) is not None and lost.location is not None:
+            part = replace(part, engine=lost.location.engine, is_emptied=part.volume in occupied)
         if backup is not None:
             part = build_part(tx, backup, find(tx, Volume, copy.volume.id), copy.slots)
         parts.append(replace(part, lost_node=copy.node_name))
@@ -135,8 +146,8 @@ def start_restore(
     holds.hold_services(tx, (service.id for service in dependents), restore_id, reason)
     restore = Restore(
         target=RestoreTarget.LOST,
-        # The parts with a backup come first, because the node has no work for the others.
-        parts=tuple(sorted(parts, key=lambda part: not part.backup_id)),
+        # The parts with data come first, because the node has no work for the others.
+        parts=tuple(sorted(parts, key=lambda part: not part.has_data)),
         services=tuple(sorted({service.name for service in (*users, *dependents)})),
     )
     return enqueue(tx, restore_id, restore, new_id, parent_id)

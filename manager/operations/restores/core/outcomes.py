@@ -17,7 +17,11 @@ from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.admission import drop_claims
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.startup import get_held_node
-from skep.manager.orchestration.volumes.copies import with_new_copy
+from skep.manager.orchestration.volumes.copies import (
+    with_abandoned_copies,
+    with_new_copy,
+    without_copies,
+)
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
@@ -78,11 +82,16 @@ def activate(step: Step[Restore]) -> None:
         if restore.target is RestoreTarget.LOST:
             resolved = [at for at in volume.lost if at.node_name == part.lost_node]
             slots = [(at.service_name, at.slot) for at in resolved if at.service_name]
+            if not part.has_data:
+                volume = with_abandoned_copies(volume, resolved)
             volume = replace(volume, lost=tuple(at for at in volume.lost if at not in resolved))
         elif restore.target is RestoreTarget.NEW and not volume.driver:
             slots = [(part.service, part.slot)]
-        if slots and part.has_data:
+        if slots and (part.backup_id or part.is_dump):
             volume = with_new_copy(volume, restore.node_id, part.engine)
+        elif slots:
+            # An empty volume may not exist until its first task creates it.
+            volume = without_copies(volume, restore.node_id)
         places = (
             VolumeLocation(
                 service_name=name, slot=slot, node_id=restore.node_id, engine=part.engine

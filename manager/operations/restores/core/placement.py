@@ -151,7 +151,8 @@ def _why_unfit(view: View, restore: Restore, part: RestorePart, node: Node) -> s
         return f"it is {node.status}"
     if (has_run or not is_in_place) and not accepts_tasks(node):
         return "it does not accept new tasks"
-    if part.backup_id and (reason := why_cannot_back_up(node)):
+    needs_job = part.backup_id or part.is_emptied
+    if needs_job and (reason := why_cannot_back_up(node, needs_restic=bool(part.backup_id))):
         return reason
     has_engine = not part.engine or part.engine in node.description.engines
     if not volume.is_bind and not (
@@ -176,7 +177,10 @@ def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
     # A backup moves such files aside, but nothing runs on the node for an empty volume.
     is_former = any(place.node_id == node.id for place in volume.former_locations)
     is_former |= any(copy.node_id == node.id for copy in volume.old_copies)
-    if not part.has_data and (is_former or node.name == part.lost_node):
+    is_former |= node.name == part.lost_node or volume.copy_on(node.id) is not None
+    # If the node itself has reported the loss, the request has checked its disk.
+    is_checked = any(at.location and at.location.node_id == node.id for at in volume.lost)
+    if is_former and not (part.has_data or is_checked):
         return f"it may have old files in volume {volume.name}"
     return ""
 

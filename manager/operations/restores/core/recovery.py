@@ -1,4 +1,4 @@
-"""Computes the ways to recover a service whose data is on a dead node, and starts one."""
+"""Computes the ways to recover data that is lost or on a dead node, and starts one."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from skep.domain.messages.restores import RecoverServiceRequest, RecoveryChoice, RecoveryPlan
 from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User
+from skep.explain.copies import describe_lost
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -26,8 +28,11 @@ from skep.manager.operations.restores.core.selection import (
     list_copy_backups,
     why_unusable,
 )
+from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.resources.core import lost_files
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 
 # These bound the size of a plan.
 BACKUPS_LIMIT = 2000
@@ -41,7 +46,8 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     backups = {copy.volume.name: _list_backups(view, copy, user) for copy in group}
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
-    notes = [note for copy in group for note in _describe_old_copies(view, copy)]
+    notes = [describe_lost(c.volume.name, lost) for c in group if (lost := c.reported_loss)]
+    notes += [note for copy in group for note in _describe_old_copies(view, copy)]
     notes += [f"backup {id_} cannot be used: {why}" for id_, why in reasons.items() if why]
     old_files, can_use_old_files = _describe_old_files(view, group[0])
     names = {name for copy in group for name, _ in list_current_slots(view, copy)}
@@ -58,8 +64,10 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     )
 
 
-def recover_service(tx: Transaction, request: RecoverServiceRequest, new_id: NewId) -> Operation:
-    """Give up a service's data on a dead node, and start replacing it on another node.
+def recover_service(
+    tx: Transaction, request: RecoverServiceRequest, new_id: NewId, findings: Findings = NO_FINDINGS
+) -> Operation:
+    """Give up a service's data that is lost or on a dead node, and start replacing it.
 
     Raises:
         CallError: The request does not account for each volume, or no node is eligible.
@@ -72,7 +80,28 @@ def recover_service(tx: Transaction, request: RecoverServiceRequest, new_id: New
             f"the request does not match the lost volumes; run 'skep service recover "
             f"{service.name}' to see the current choices"
         )
-    return launch(start_restore(tx, sources, new_id), request.node)
+    occupied = [
+        copy.volume.name
+        for copy, backup in sources
+        if backup is None and _must_empty(tx, copy, request.node, findings)
+    ]
+    return launch(start_restore(tx, sources, new_id, occupied=occupied), request.node)
+
+
+def _must_empty(view: View, copy: StrandedCopy, node_ref: str, findings: Findings) -> bool:
+    """Return whether a node has to set files aside, so that a volume starts empty.
+
+    Raises:
+        CallError: It is a bind mount, which Skep neither empties nor creates again.
+    """
+    lost = copy.reported_loss
+    if lost is None or lost.location is None:
+        return False
+    node = find(view, Node, node_ref or lost.location.node_id)
+    if not copy.volume.is_bind:
+        return lost_files.may_have_files(findings, copy.volume, node.id)
+    lost_files.check_can_start_empty(findings, copy.volume, node)
+    return False
 
 
 def _select_source(
@@ -125,6 +154,11 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
     name, node = copy.node_name, view.named(Node, copy.node_name)
     if not name:
         return "use the files in the shared storage, once no old machine writes to them", True
+    if (lost := copy.reported_loss) is not None and lost.location is not None:
+        record = find_copy(copy.volume, lost.location.node_id, lost.location.engine)
+        if record is not None and record.state is CopyState.UNKNOWN:
+            return f"use the files that node {name} has now, although they are another copy", True
+        return f"mount the disk on node {name}, or put the files back and use --existing", True
     if copy.down_node_id is not None:
         return f"repair node {name}; the service resumes there automatically", False
     if node is not None and node.state is NodeState.READY:

@@ -57,29 +57,27 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
 
     A report that is not new may predate a record without an ID, and so cannot contradict it.
     """
-    found, record = disk.copies.get(volume.name), find_copy(volume, disk.node_id, disk.engine)
-    node = view.get(Node, disk.node_id) if found or record else None
-    if node is None:
-        return volume
-    if any(removed.name == volume.name for removed in node.removed_volumes):
+    node = view.get(Node, disk.node_id)
+    if node is None or any(removed.name == volume.name for removed in node.removed_volumes):
         # The report describes the files that the node is about to delete.
         return volume
-    if found is not None:
-        volume = _with_returned_slots(view, disk, volume, found)
-        record = find_copy(volume, disk.node_id, disk.engine)
-    places = [at for at in volume.locations if _is_on(disk, at)]
-    if record is not None and record.state is not CopyState.UNKNOWN:
-        if found is None and not record.id and (volume.is_bind or not is_new_report):
-            # A node also does not know a host path until it has given it an ID.
+    volume = _with_current_causes(disk, _with_returned_slots(view, disk, volume))
+    found, record = disk.copies.get(volume.name), find_copy(volume, node.id, disk.engine)
+    is_used = any(_is_on(disk, place) for place in volume.locations)
+    if record is None or record.state is CopyState.UNKNOWN:
+        is_wrong = is_used and found is not None and found.id in volume.abandoned_copy_ids
+    elif found is None and not record.id and (volume.is_bind or not is_new_report):
+        # A node also does not know a host path until it has given it an ID.
+        return volume
+    else:
+        is_wrong = found is None or record.id not in ("", found.id)
+    if is_wrong:
+        if volume.lock is not None or (record and record.is_adopted and not is_used):
+            # The operation's job fails, and the loss is recorded when the lock is released. An
+            # adopted copy is lost once a slot needs it.
             return volume
-        if found is None or (record.id and record.id != found.id):
-            if volume.lock is not None or (record.is_adopted and not places):
-                # The operation's job fails, and the loss is recorded when the lock is released. An
-                # adopted copy is lost once a slot needs it.
-                return volume
-            volume, record = _lose(view, node, volume, record, places, found), None
-            places = [at for at in places if at in volume.locations]
-    return _with_record(volume, disk, _describe(view, node, disk, volume, record, bool(places)))
+        volume = _with_record(_lose(view, node, disk, volume), disk, None)
+    return _with_record(volume, disk, _describe(view, node, disk, volume))
 
 
 def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: bool) -> None:
@@ -96,8 +94,8 @@ def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: 
         tx.update(changed)
     if set(changed.lost) <= set(volume.lost):
         return
-    for task in list(find_mounting_tasks(tx, name, (disk.node_id,))):
-        if task.is_wanted and order(task.status.state) < order(TaskState.STARTING):
+    for task in find_mounting_tasks(tx, name, disk.node_id):
+        if order(task.status.state) < order(TaskState.STARTING):
             is_canceled = task.desired_state is DesiredState.READY
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN, is_canceled=is_canceled))
             service = tx.get(Service, task.service_id)
@@ -110,26 +108,24 @@ def _is_on(disk: Disk, place: VolumeLocation) -> bool:
     return place.node_id == disk.node_id and place.engine in ("", disk.engine)
 
 
-def _lose(  # noqa: PLR0913 - the values that `compare` has already looked up
-    view: View,
-    node: Node,
-    volume: Volume,
-    record: RecordedCopy,
-    places: list[VolumeLocation],
-    found: LocalCopy | None,
-) -> Volume:
+def _lose(view: View, node: Node, disk: Disk, volume: Volume) -> Volume:
     """Move the slots that need a copy from `locations` to `lost`."""
-    needy = [at for at in places if not at.is_network and needs_data(view, volume, at)]
+    places = [place for place in volume.locations if _is_on(disk, place)]
+    local = (place for place in places if not place.is_network)
+    needy = [place for place in local if needs_data(view, volume, place, with_node=False)]
     if volume.is_expired or not needy:
         return volume
+    record = find_copy(volume, node.id, disk.engine)
+    if record is None or record.state is CopyState.UNKNOWN:
+        record = RecordedCopy(node_id=node.id, engine=disk.engine)
     lost = (
         LostVolume(
             service_name=place.service_name,
             slot=place.slot,
             node_name=node.name,
             copy_id=record.id,
-            cause=LossCause.MISSING if found is None else LossCause.REPLACED,
-            location=replace(place, engine=record.engine),
+            cause=_find_cause(disk, volume),
+            location=replace(place, engine=disk.engine),
             is_adopted=record.is_adopted,
         )
         for place in needy
@@ -139,8 +135,15 @@ def _lose(  # noqa: PLR0913 - the values that `compare` has already looked up
     return replace(volume, locations=locations, lost=(*volume.lost, *lost))
 
 
-def _with_returned_slots(view: View, disk: Disk, volume: Volume, found: LocalCopy) -> Volume:
+def _find_cause(disk: Disk, volume: Volume) -> LossCause:
+    return LossCause.REPLACED if volume.name in disk.copies else LossCause.MISSING
+
+
+def _with_returned_slots(view: View, disk: Disk, volume: Volume) -> Volume:
     """Give a copy that is back to the slots that lost it, unless a user is replacing it."""
+    found = disk.copies.get(volume.name)
+    if found is None:
+        return volume
     returned = [
         lost
         for lost in volume.lost
@@ -159,6 +162,16 @@ def _with_returned_slots(view: View, disk: Disk, volume: Volume, found: LocalCop
     return _with_record(volume, disk, record)
 
 
+def _with_current_causes(disk: Disk, volume: Volume) -> Volume:
+    """Update the losses on a disk, where other files may have appeared or disappeared since."""
+    cause = _find_cause(disk, volume)
+    lost = tuple(
+        replace(entry, cause=cause) if entry.location and _is_on(disk, entry.location) else entry
+        for entry in volume.lost
+    )
+    return volume if lost == volume.lost or volume.lock else replace(volume, lost=lost)
+
+
 def _is_being_replaced(view: View, volume: Volume) -> bool:
     restores = (row.restore for row in view.all(Operation) if row.restore and not row.is_finished)
     return volume.lock is not None or any(
@@ -168,13 +181,12 @@ def _is_being_replaced(view: View, volume: Volume) -> bool:
     )
 
 
-def _describe(  # noqa: PLR0913 - the values that `compare` has already looked up
-    view: View, node: Node, disk: Disk, volume: Volume, record: RecordedCopy | None, is_used: bool
-) -> RecordedCopy | None:
-    """Return the record of the reported copy, given that it does not contradict `record`."""
-    found = disk.copies.get(volume.name)
+def _describe(view: View, node: Node, disk: Disk, volume: Volume) -> RecordedCopy | None:
+    """Return the record of the reported copy, given that it does not contradict the stored one."""
+    found, record = disk.copies.get(volume.name), find_copy(volume, node.id, disk.engine)
     if found is None:
         return None
+    is_used = any(_is_on(disk, place) for place in volume.locations)
     new = RecordedCopy(node_id=node.id, engine=disk.engine, id=found.id)
     is_unknown = record is not None and record.state is CopyState.UNKNOWN
     if is_used or (record is not None and record.is_adopted and not is_unknown):

@@ -22,9 +22,10 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
+from skep.domain.storage import list_copies
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
-from skep.manager.orchestration.volumes.copies import expect_copy, list_storage_names
+from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
 
 
@@ -56,10 +57,11 @@ class Dependencies:
         if assignment is None or task.node_id is None:
             return ()
         spec, node_id = assignment.spec, task.node_id
-        if not (spec.task.run.mounts or task.volumes):
+        node = self.view.get(Node, node_id) if spec.task.run.mounts or task.volumes else None
+        if node is None:
             return ()
         copies = []
-        for name in list_storage_names(spec, task, assignment.stack, self.view.get(Node, node_id)):
+        for name in list_copies(spec, task, assignment.stack, node):
             volume = self.view.named(Volume, name)
             if volume and (expected := expect_copy(volume, node_id, spec.task.engine)):
                 copies.append(expected)

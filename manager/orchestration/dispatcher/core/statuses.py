@@ -34,6 +34,7 @@ _MANAGER_CODES = (
     ProblemCode.NO_ADDRESS,
     ProblemCode.PROCESSES_KILLED,
     ProblemCode.HELD,
+    ProblemCode.DATA,
 )
 _TEXT = re.compile(f".{{0,{TEXT_LIMIT}}}")
 _FACTS = {

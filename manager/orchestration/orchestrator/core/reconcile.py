@@ -52,6 +52,7 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
     revision_for_new_slots,
 )
 from skep.manager.orchestration.orchestrator.core.disruptions import enforce_budget
+from skep.manager.orchestration.orchestrator.core.divergence import keep_diverged_tasks
 from skep.manager.orchestration.orchestrator.core.eviction import (
     build_successor,
     cancel_move,
@@ -96,7 +97,7 @@ def reconcile(snapshot: Snapshot) -> Plan:
 
     Any change takes precedence over the provisional tasks, and first removes them.
     """
-    plan = _reconcile(snapshot)
+    plan = keep_diverged_tasks(snapshot, _reconcile(snapshot))
     if snapshot.provisional and not plan.is_empty:
         plan = Plan()
         for task in snapshot.provisional:

@@ -36,6 +36,7 @@ from skep.manager.orchestration.scheduler.core.requirements import (
 from skep.manager.orchestration.services.budgets import find_budget, find_peers
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.stopped import find_blocker
+from skep.manager.orchestration.volumes.divergence import why_must_keep
 from skep.manager.orchestration.volumes.writers import previous_writers
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.
@@ -84,6 +85,8 @@ class Snapshot:
     """
     is_pinned: Callable[[Task], bool] = lambda _: False
     """Returns whether a task has data that exists only on its node."""
+    must_keep: Callable[[Task], bool] = lambda _: False
+    """Returns whether a task must keep running, because its copy of a volume has diverged."""
     is_cluster_paused: bool = False
     """Whether a cluster restore has paused all schedules."""
     queue_blocker: Callable[[], str] = str
@@ -454,6 +457,7 @@ def read_snapshot(
         previous_writers=functools.cache(lambda: previous_writers(view, service)),
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
+        must_keep=lambda task: bool(why_must_keep(view, task)),
         is_cluster_paused=is_cluster_paused(view),
         queue_blocker=lambda: find_blocker(view, service),
         hold_blocker=lambda hold: find_blocker(view, service, hold),

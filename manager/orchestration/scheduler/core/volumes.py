@@ -20,9 +20,11 @@ from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.copies import LossCause
 from skep.domain.rows.objects import LostVolume, Task, TaskRole, Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
+from skep.explain.copies import advise_lost, describe_lost
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
     StorageGroup,
@@ -426,6 +428,8 @@ def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
 
 def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
     """Explain why a task is waiting for lost data, and which commands unblock it."""
+    if lost.cause is not LossCause.NODE:
+        return f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
     command, import_command = f"skep volume recover {name}", f"skep volume import {name} {name}.tar"
     if kind is StorageKind.BIND:
         return (

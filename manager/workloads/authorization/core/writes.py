@@ -19,7 +19,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core import oneoffs, permissions, spec_limits
 from skep.manager.workloads.authorization.core.previews import admission
-from skep.manager.workloads.resources.core import quotas
+from skep.manager.workloads.resources.core import quotas, restarts
 
 
 def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
@@ -43,6 +43,7 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         spec_limits.check_totals(tx, user)
     oneoffs.check_writes(tx, user)
     admission.check_writes(tx, user)
+    restarts.check_restarts(tx)
 
 
 def check_deferred_step(

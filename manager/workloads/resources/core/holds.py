@@ -27,6 +27,7 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+from skep.manager.orchestration.volumes.divergence import diverged_reason, why_must_keep
 from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import volume_views
@@ -44,6 +45,8 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
     ignore_budget: bool = False,
 ) -> OperationWait | None:
     """Return what `hold_volume` has to wait for, or None if it would succeed now."""
+    if reason := diverged_reason(view, volume, node_id):
+        return OperationWait(reason=WaitReason.STORAGE, detail=reason)
     users = find_users(view, volume, node_id)
     users = [task for task in users if not is_in_preview(view, task.service_id, volume)]
     # The autoscaler removes a queue watcher once its volume is held.
@@ -71,6 +74,8 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
             )
             return OperationWait(reason=WaitReason.UPDATE, subject=service.name, detail=detail)
         stopped += tasks
+    if reason := next(filter(None, (why_must_keep(view, task) for task in stopped)), ""):
+        return OperationWait(reason=WaitReason.STORAGE, detail=reason)
     violation = "" if ignore_budget else describe_violation(view, stopped, now_ns)
     return OperationWait(reason=WaitReason.BUDGET, detail=violation) if violation else None
 

@@ -24,7 +24,14 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.storage import record_storage
 from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.orchestration.volumes.copies import find_copy, needs_data, without_copies
+from skep.manager.orchestration.volumes.copies import (
+    find_copy,
+    needs_data,
+    stop_lost_tasks,
+    with_abandoned_copies,
+    with_new_copy,
+    without_copies,
+)
 from skep.manager.orchestration.volumes.restores import without_node
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT
 
@@ -118,28 +125,46 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
     return new
 
 
-def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
+def resolve_loss(
+    tx: Transaction, volume: Volume, node: Node | None, *, is_empty: bool = False
+) -> Volume:
     """Unblock slots that have lost a volume, and return the updated row.
 
     If `node` is given, the slots from one lost node are assigned to the files on `node`. The lost
     node with the same name is preferred; otherwise the first one is used. Slots that had separate
     copies are never assigned the same files. Without a node, all slots can be scheduled anywhere.
+    `is_empty` means that `node` has no files yet.
     """
     if node is None or volume.lost == _LOST_ENTIRELY:
-        volume = replace(volume, lost=())
+        stop_lost_tasks(tx, volume, volume.lost)
+        volume = replace(with_abandoned_copies(volume, volume.lost), lost=())
     else:
         names = [place.node_name for place in volume.lost]
         name = node.name if node.name in names else next(iter(names), "")
+        resolved = [place for place in volume.lost if place.node_name == name]
+        stop_lost_tasks(tx, volume, resolved)
+        volume = _expect_files(volume, resolved, node, is_empty=is_empty)
         restored = (
             VolumeLocation(service_name=place.service_name, slot=place.slot, node_id=node.id)
-            for place in volume.lost
-            if place.node_name == name
+            for place in resolved
         )
         remaining = tuple(place for place in volume.lost if place.node_name != name)
         volume = replace(volume, locations=(*volume.locations, *restored), lost=remaining)
         volume = replace(volume, retained_copies=volume.without_old_copy(node.id))
     tx.update(volume)
     return volume
+
+
+def _expect_files(
+    volume: Volume, resolved: list[LostVolume], node: Node, *, is_empty: bool
+) -> Volume:
+    """Record what takes the place of a copy that was missing or replaced."""
+    lost = next((lost for lost in resolved if lost.location), None)
+    if lost is None or lost.location is None:
+        return volume
+    if is_empty:
+        return with_abandoned_copies(without_copies(volume, node.id), resolved)
+    return with_new_copy(volume, node.id, lost.location.engine, is_adopted=lost.is_adopted)
 
 
 def is_lost_entirely(volume: Volume) -> bool:

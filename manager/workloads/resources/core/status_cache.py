@@ -10,19 +10,27 @@ from typing import Any
 
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Network, Object, Revision, Service, Task
+from skep.domain.rows.objects import Network, Object, Revision, Service, Task, Volume
 from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.data_problems import has_data_problem
 from skep.manager.workloads.resources.core.status import service_view
 
 
 class StatusCache:
     """A cache of the service views that clients request (see `database.reconciler.index`)."""
 
-    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network)
+    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network, Volume)
 
     def __init__(self) -> None:
         self._views: dict[str, ServiceView] = {}
         self._faulty: list[Node] | None = None
+        self._troubled: list[Volume] | None = None
+
+    def list_troubled_volumes(self, view: View) -> list[Volume]:
+        """Return the volumes that have a missing, replaced or diverged copy."""
+        if self._troubled is None:
+            self._troubled = list(filter(has_data_problem, view.all(Volume)))
+        return self._troubled
 
     def list_faulty_nodes(self, view: View) -> list[Node]:
         """Return the nodes that have failed data paths, sorted by name."""
@@ -53,6 +61,9 @@ class StatusCache:
                 self._faulty = None
             for task in view.tasks_of_node(row.id):
                 self._views.pop(task.service_id, None)
+        elif kind is Volume:
+            if any(isinstance(item, Volume) and has_data_problem(item) for item in (old, new)):
+                self._troubled = None
         else:
             self._views.clear()
 

@@ -20,6 +20,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.requirements import nodes_for
 from skep.manager.orchestration.volumes import restores
+from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import is_lost_entirely
 from skep.manager.workloads.resources.core.volumes import describe_usage, find_volume_user, uses
@@ -156,7 +157,9 @@ def choose_node(
     return min(candidate_nodes(view, volume, request), key=rank)
 
 
-def build_job(volume: Volume, action: VolumeAction, *, is_confined: bool) -> VolumeJob:
+def build_job(
+    volume: Volume, action: VolumeAction, node_id: NodeId, *, is_confined: bool
+) -> VolumeJob:
     """Return the job with which a node performs an action on a volume."""
     return VolumeJob(
         action=action,
@@ -164,4 +167,5 @@ def build_job(volume: Volume, action: VolumeAction, *, is_confined: bool) -> Vol
         driver=volume.driver,
         driver_options=volume.driver_options,
         is_confined=is_confined,
+        copy=expect_copy(volume, node_id),
     )

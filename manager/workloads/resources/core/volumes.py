@@ -30,15 +30,18 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
+from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.orchestration.volumes.restores import (
     incomplete_reason,
     locked_reason,
     release,
     unusable_reason,
 )
+from skep.manager.workloads.resources.core import lost_files
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT, find_removal_blocker
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.losses import resolve_loss
+from skep.manager.workloads.resources.core.losses import is_lost_entirely, resolve_loss
+from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 
 NewId = Callable[[], str]
@@ -193,6 +196,7 @@ def _delete_data(
             owner=row.owner,
             is_confined=is_limited(tx.caller),
             requested_at_ns=tx.now_ns,
+            copy=expect_copy(row, place.node_id, place.engine),
         )
         for node in nodes_sharing_engine(tx, place.node_id, place.engine):
             removed.setdefault(node.id, {})[place.engine] = entry
@@ -315,11 +319,14 @@ def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
     return f"volume {volume.name!r} is in use by {shown}; scale their services to 0 first"
 
 
-def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
+def renew_volume(
+    tx: Transaction, request: RenewVolumeRequest, findings: Findings = NO_FINDINGS
+) -> VolumeView:
     """Unblock slots that have lost a volume, or accept the result of an interrupted restore.
 
     Raises:
-        CallError: The volume is neither lost nor partially restored, or is not usable yet.
+        CallError: The volume is neither lost nor partially restored, or is not usable yet. Also
+            raised if the node's disk contradicts the request.
     """
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
@@ -331,7 +338,7 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
         raise failed_precondition(reason)
     if not row.lost:
         raise failed_precondition(
-            f"volume {row.name!r} was not lost with a node; to start over with an empty volume, "
+            f"volume {row.name!r} was not lost; to start over with an empty volume, "
             "delete its files from within a task"
         )
     if node is not None and (copy := row.old_copy_on(node.id)) and copy.is_partial:
@@ -346,7 +353,9 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
                 f"the files of {row.name} on node {node.name} belong to another replica, "
                 f"{at.service_name}.{at.slot}; select another node"
             )
-    return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))
+    if not is_lost_entirely(row):
+        lost_files.check_choice(tx, row, node, findings, is_empty=request.empty)
+    return next(iter(volume_views(tx, [resolve_loss(tx, row, node, is_empty=request.empty)])))
 
 
 def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:

@@ -321,6 +321,9 @@ class DependencyChecker:
 
     def _timeout_reason(self, change: ServiceChange | None, status: ServiceView) -> str:
         """Return a message if an unhealthy service has missed its deadline, or "" otherwise."""
+        if any(problem.cause.is_data_lost for problem in status.problems):
+            # The release is not at fault. The time limit starts again when the task is placed.
+            return ""
         if not _has_deadline(status) or self._now_ns < self._deadline_at_ns(change, status):
             return ""
         limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS

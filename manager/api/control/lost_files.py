@@ -1,0 +1,44 @@
+"""Probes nodes for the files that they have in place of lost volumes."""
+
+from __future__ import annotations
+
+import contextlib
+
+from skep.domain.base import NodeId, Struct
+from skep.domain.messages.paths import PATHS_LIMIT, HostPathState, PathRequest
+from skep.errors import Retryable
+from skep.manager.api.control.paths import PROBE_DEADLINE_S
+from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.store.store import Store
+from skep.manager.workloads.resources.core.lost_files import Findings, list_probes, read_findings
+from skep.runtime.actor import run_concurrently
+from skep.runtime.env import Env
+
+
+async def probe_lost_files(
+    env: Env, store: Store, leader: LeaderClient, request: Struct
+) -> Findings:
+    """Return what the nodes that a recovery request concerns have on their disks.
+
+    Raises:
+        CallError: The cluster has no quorum, or the request has an unknown reference.
+    """
+    await catch_up(store)
+    findings: dict[tuple[NodeId, str], HostPathState] = {}
+
+    async def query(node_id: NodeId, names: list[str]) -> None:
+        message = PathRequest(
+            request_id=env.ids.new_id(),
+            paths=tuple(name for name in names if name.startswith("/")),
+            volumes=tuple(name for name in names if not name.startswith("/")),
+        )
+        with contextlib.suppress(Retryable, TimeoutError):
+            if (sessions := leader.dispatcher) is not None:
+                probe = sessions.query_paths(node_id, message)
+                response = await env.clock.within(PROBE_DEADLINE_S, probe)
+                findings.update(read_findings(node_id, names, response))
+
+    probes = list_probes(store.tables, request).items()
+    queries = (query(node_id, names[:PATHS_LIMIT]) for node_id, names in probes)
+    await run_concurrently(env, "lost-files", queries)
+    return findings

@@ -1,0 +1,54 @@
+"""Finds the tasks that must keep running because their copy of a volume has diverged.
+
+Such a task writes to a directory that its engine no longer uses, so no successor can start until an
+administrator decides. Stopping it would turn a warning into an outage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from skep.domain.base import NodeId
+from skep.domain.rows.copies import CopyState, RecordedCopy
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.states import TaskState, order
+from skep.explain.copies import advise_diverged, describe_diverged
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.volumes.copies import list_task_copies
+
+
+def list_diverged(volume: Volume, node_id: NodeId | None = None) -> Iterator[RecordedCopy]:
+    """Yield a volume's diverged copies, optionally only on one node."""
+    for copy in volume.copies:
+        if copy.state is CopyState.DIVERGED and node_id in (None, copy.node_id):
+            yield copy
+
+
+def diverged_reason(view: View, volume: Volume, node_id: NodeId | None = None) -> str:
+    """Explain why a volume's files must not be read or replaced on a node, or return ""."""
+    for copy in list_diverged(volume, node_id):
+        node = view.get(Node, copy.node_id)
+        subject = volume, copy, copy.node_id if node is None else node.name
+        return f"{describe_diverged(*subject)}; {advise_diverged(*subject)}"
+    return ""
+
+
+def why_must_keep(view: View, task: Task) -> str:
+    """Explain why a task must not be stopped voluntarily, or return "" if it may be."""
+    has_started = order(task.status.state) >= order(TaskState.STARTING)
+    if not (task.is_wanted and has_started) or task.is_terminal or task.run or task.origin:
+        return ""
+    node = view.get(Node, task.node_id or "")
+    if node is None or node.state is NodeState.DOWN:
+        return ""
+    for name in list_task_copies(view, task, node):
+        volume = view.named(Volume, name)
+        if volume is not None and (reason := diverged_reason(view, volume, node.id)):
+            return f"{task.name} must keep running: {reason}"
+    return ""
+
+
+def why_must_stay_up(view: View, node_id: NodeId) -> str:
+    """Explain why a node must not be drained or rebooted, or return "" if it may be."""
+    return next(filter(None, (why_must_keep(view, t) for t in view.tasks_of_node(node_id))), "")

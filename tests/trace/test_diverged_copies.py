@@ -1,0 +1,118 @@
+"""Traces of a task that writes to another directory than the one that its engine now uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
+
+from skep.domain.rows.nodes import Availability
+from skep.domain.spec.order import Dependency
+from skep.errors import CallError
+from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
+from skep.manager.controllers.notifications.core.copies import observe_copies
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core.restarts import check_restarts
+from tests.trace import test_moves
+from tests.trace.support.copies import copy, report
+from tests.trace.support.events import stage
+from tests.trace.support.members import serving
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import db, deploy, run, shop
+from tests.trace.test_stack_lifecycle import request
+from tests.trace.test_stack_order import service
+
+__all__ = ["stage"]
+
+DIVERGED = copy(directory="/new/data", live_directory="/old/data")
+BOTH = "db.1 must keep running: .* is in /old/data, .* stale copy in /new/data"
+DB_AFTER_WEB = (Dependency(service="db", on="web"),)
+STOPS: dict[str, Callable[[Stage], object]] = {
+    "update": lambda stage: stage.update(db(3)),
+    "deploy": lambda stage: stage.deploy(shop(db(3), service("web"))),
+    "deploy after a dependency": lambda stage: stage.deploy(
+        shop(db(3), service("web", 2), dependencies=DB_AFTER_WEB)
+    ),
+    "prune": lambda stage: stage.deploy(shop(service("web", 2)), prune=True),
+    "rollback": lambda stage: stage.roll_back("db"),
+    "restart": lambda stage: request(stage, restart_stack),
+    "task restart": lambda stage: stage.restart_task(serving(stage)["db.1"].id),
+    "scale down": lambda stage: stage.update(db(2, replicas=0)),
+    "stop": lambda stage: request(stage, stop_stack),
+    "drain": lambda stage: stage.set_availability("n1", Availability.DRAIN),
+    "service removal": lambda stage: stage.remove("db"),
+    "stack removal": lambda stage: stage.remove_stack(),
+}
+
+
+def diverge(stage: Stage) -> str:
+    """Deploy a database whose copy then diverges, and return the ID of its task."""
+    deploy(stage, db(1))
+    deploy(stage, db(2), service("web"))
+    report(stage, copy())
+    report(stage, DIVERGED)
+    return serving(stage)["db.1"].id
+
+
+def as_request(stage: Stage, action: Callable[[Stage], object]) -> None:
+    """Take an action with the check that the API applies to every write."""
+    commit = stage.store.commit
+
+    def checked(write: Callable[[Transaction], object]) -> object:
+        def write_and_check(tx: Transaction) -> object:
+            result = write(tx)
+            check_restarts(tx)
+            return result
+
+        return commit(write_and_check)
+
+    with mock.patch.object(stage.store, "commit", checked):
+        action(stage)
+
+
+@pytest.mark.parametrize("name", STOPS)
+def test_a_request_that_would_stop_the_task_is_rejected(stage: Stage, name: str) -> None:
+    diverge(stage)
+    with pytest.raises(CallError, match=BOTH):
+        as_request(stage, STOPS[name])
+
+
+@pytest.mark.parametrize("name", STOPS)
+def test_an_earlier_request_waits_until_the_copy_no_longer_diverges(
+    stage: Stage, name: str
+) -> None:
+    task_id = diverge(stage)
+    STOPS[name](stage)
+    run(stage)
+    assert serving(stage)["db.1"].id == task_id
+    report(stage, copy())
+    run(stage)
+    if name not in ("prune", "deploy after a dependency"):
+        # Those deploys have been rolled back, because their later step was rejected.
+        assert all(
+            task.id != task_id or task.is_terminal
+            for task in stage.store.tables.tasks_of_node("n1")
+        )
+
+
+def test_other_services_can_be_deployed(stage: Stage) -> None:
+    task_id = diverge(stage)
+    as_request(stage, lambda stage: stage.deploy(shop(db(2), service("web", 2))))
+    run(stage)
+    assert serving(stage)["db.1"].id == task_id
+
+
+def test_a_move_is_rejected(stage: Stage) -> None:
+    diverge(stage)
+    with pytest.raises(CallError, match=r"cannot move data: .* is in /old/data"):
+        test_moves.start(stage)
+
+
+def test_the_notification_names_both_directories(stage: Stage) -> None:
+    diverge(stage)
+    [condition] = observe_copies(stage.store.tables)
+    assert (
+        "is in /old/data, but a new task would use a stale copy in /new/data"
+        in condition.describe()[0]
+    )

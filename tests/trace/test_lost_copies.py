@@ -1,0 +1,258 @@
+"""Traces of copies that a node reports as missing or replaced, and of the ways to continue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from skep.domain.base import NodeId, replace
+from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
+from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.messages.paths import HostPathState
+from skep.domain.messages.restores import RecoverServiceRequest
+from skep.domain.rows.copies import CopyState, ExpectedCopy, LossCause
+from skep.domain.rows.operations import OperationPhase
+from skep.domain.rows.restores import Restore
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ServiceMode
+from skep.errors import CallError
+from skep.explain.state import describe_service
+from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.controllers.notifications.core.copies import observe_copies
+from skep.manager.operations.core.step import Step
+from skep.manager.operations.restores.core import steps as restore_steps
+from skep.manager.operations.restores.core.recovery import recover_service
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.workloads.nodes.core.nodes import delete_node
+from skep.manager.workloads.resources.core.data_problems import with_data_problems
+from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.resources.core.volumes import renew_volume
+from tests.trace import test_moves
+from tests.trace.support.copies import copy, report, volume
+from tests.trace.support.events import stage
+from tests.trace.support.members import serving
+from tests.trace.support.operations import IDS, advance_operations, get_latest
+from tests.trace.support.stage import Stage
+from tests.trace.test_moves import nodes
+from tests.trace.test_partial_rollback import DATA, OPT_IN, db, deploy, run, shop, version_of
+from tests.trace.test_stack_lifecycle import request
+from tests.trace.test_storage_handover import BIND
+
+__all__ = ["stage"]
+
+N1 = NodeId("n1")
+CONTENT, EMPTY, MISSING = HostPathState.CONTENT, HostPathState.EMPTY, HostPathState.MISSING
+
+
+def stop_and_prune(stage: Stage, name: str = "data", **changes: Any) -> None:
+    deploy(stage, db(1, **changes))
+    report(stage, copy(name=name))
+    request(stage, stop_stack)
+    run(stage, 4)
+    report(stage)
+
+
+def start(stage: Stage) -> set[str | None]:
+    request(stage, start_stack)
+    return nodes(stage)
+
+
+def renew(stage: Stage, state: HostPathState | None, name: str = "data", **options: Any) -> None:
+    message = RenewVolumeRequest(request_id="r", ref=name, **options)
+    findings = {} if state is None else {(N1, name): state}
+    stage.store.commit(lambda tx: renew_volume(tx, message, findings))
+
+
+def recover_empty(stage: Stage, state: HostPathState, name: str = "data") -> list[OperationPhase]:
+    """Start a service without its data, and return the jobs that its node has to run."""
+    stage.register("n1", attributes=((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),))
+    message = RecoverServiceRequest(request_id="r", ref="db", empty=(name,))
+    stage.store.commit(lambda tx: recover_service(tx, message, IDS.__next__, {(N1, name): state}))
+    jobs = []
+
+    def finish_job(step: Step[Restore]) -> None:
+        jobs.append(step.phase)
+        restore_steps.record_result(step, restore_steps.JobResult())
+
+    for _ in range(12):
+        advance_operations(stage, finish_job)
+        stage.run()
+    assert get_latest(stage).phase is OperationPhase.COMPLETED
+    return jobs
+
+
+@pytest.mark.parametrize(
+    "remove_task",
+    [
+        lambda stage: request(stage, stop_stack),
+        lambda stage: stage.deploy(shop(db(1, replicas=0))),
+        lambda stage: stage.remove_stack(),
+    ],
+    ids=["stopped", "scaled to zero", "removed"],
+)
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_task_waits_until_the_same_copy_returns(
+    stage: Stage, remove_task: Callable[[Stage], object], is_replaced: bool
+) -> None:
+    deploy(stage, db(1))
+    report(stage, copy())
+    remove_task(stage)
+    run(stage, 4)
+    report(stage, *[copy("y")][:is_replaced])
+    [lost] = volume(stage).lost
+    assert (lost.copy_id, lost.cause is LossCause.REPLACED) == ("x", is_replaced)
+    assert len(list(observe_copies(stage.store.tables))) == 1
+    deploy(stage, db(1))
+    assert not nodes(stage)
+    report(stage, copy())
+    assert nodes(stage) == {"n1"}
+    assert not list(observe_copies(stage.store.tables))
+
+
+def test_the_status_of_a_stopped_service_names_the_loss(stage: Stage) -> None:
+    stop_and_prune(stage)
+    view = stage.store.tables
+    status = with_data_problems(view, service_view(view, stage.service("db")), [volume(stage)])
+    severity, title, reason = describe_service(status)
+    assert (severity, title) == ("bad", "Needs recovery")
+    assert reason.startswith("volume data is missing on node n1")
+
+
+def test_an_assigned_task_gives_up_its_node_and_its_release_survives(stage: Stage) -> None:
+    deploy(stage, db(1, update=OPT_IN))
+    report(stage, copy())
+    stage.deploy(shop(db(2, update=OPT_IN)))
+    for _ in range(4):
+        stage.settle()
+        stage.work(lambda task, state: None if state is TaskState.RUNNING else state)
+    assert not serving(stage)
+    report(stage)
+    run(stage, 900)
+    [waiting] = (task for task in stage.tasks("db") if task.is_wanted)
+    assert (waiting.node_id, waiting.attempt) == (None, 0)
+    report(stage, copy())
+    run(stage)
+    assert version_of(stage, serving(stage)["db.1"]) == 2
+    update = stage.stack().update
+    assert update is not None
+    assert update.state is UpdateState.COMPLETED
+
+
+def test_a_running_task_stays_until_its_data_is_replaced(stage: Stage) -> None:
+    deploy(stage, db(1))
+    report(stage, copy())
+    old = serving(stage)["db.1"].id
+    report(stage, copy("y"))
+    run(stage)
+    assert serving(stage)["db.1"].id == old
+    renew(stage, CONTENT, node="n1")
+    run(stage)
+    assert serving(stage)["db.1"].id != old
+
+
+@pytest.mark.parametrize(
+    "changes", [{"mounts": (replace(DATA, is_movable=True),)}, {"mode": ServiceMode.GLOBAL}]
+)
+def test_storage_that_starts_empty_by_design_is_never_lost(
+    stage: Stage, changes: dict[str, Any]
+) -> None:
+    stop_and_prune(stage, **changes)
+    assert not volume(stage).lost
+    assert start(stage)
+
+
+def test_a_volume_that_was_never_created_is_not_lost(stage: Stage) -> None:
+    deploy(stage, db(1))
+    report(stage)
+    assert not volume(stage).lost
+
+
+def test_a_report_affects_only_its_own_node(stage: Stage) -> None:
+    deploy(stage, db(1))
+    report(stage, copy())
+    report(stage, node="n2")
+    report(stage, copy(live_directory="/old"), node="n2")
+    states = {row.node_id: row.state for row in volume(stage).copies}
+    assert states == {"n1": CopyState.PRESENT, "n2": CopyState.UNKNOWN}
+    report(stage)
+    report(stage, copy(), node="n2")
+    assert not volume(stage).locations
+
+
+def test_a_move_expects_the_copy_on_its_target(stage: Stage) -> None:
+    deploy(stage, db(1))
+    report(stage, copy())
+    test_moves.start(stage)
+    test_moves.run_until(stage)
+    report(stage, node="n2", is_new=False)
+    report(stage)
+    [task] = serving(stage).values()
+    assert Dependencies(stage.store.tables).copies(task) == (ExpectedCopy(name="data"),)
+    report(stage, copy("y"), node="n2")
+    assert Dependencies(stage.store.tables).copies(task) == (ExpectedCopy(name="data", id="y"),)
+    assert not volume(stage).lost
+
+
+def test_a_loss_passes_to_the_removed_node(stage: Stage) -> None:
+    stop_and_prune(stage)
+    stage.store.commit(lambda tx: delete_node(tx, stage.node("n1"), "was removed"))
+    [lost] = volume(stage).lost
+    assert (lost.cause, lost.copy_id, lost.location) == (LossCause.NODE, "x", None)
+
+
+@pytest.mark.parametrize(
+    ("state", "options", "message"),
+    [
+        (MISSING, {"node": "n1"}, "has no files"),
+        (EMPTY, {"node": "n1"}, "has no files"),
+        (None, {"node": "n1"}, "could not inspect"),
+        (CONTENT, {}, "skep service recover db --empty"),
+        (CONTENT, {"node": "n1", "empty": True}, "has files"),
+        (None, {}, "could not inspect"),
+    ],
+)
+def test_a_choice_that_the_disk_contradicts_is_rejected(
+    stage: Stage, state: HostPathState | None, options: dict[str, Any], message: str
+) -> None:
+    stop_and_prune(stage)
+    with pytest.raises(CallError, match=message):
+        renew(stage, state, **options)
+
+
+def test_accepted_files_become_the_recorded_copy(stage: Stage) -> None:
+    stop_and_prune(stage)
+    renew(stage, CONTENT, node="n1")
+    report(stage, is_new=False)
+    report(stage, copy("y"))
+    assert start(stage) == {"n1"}
+    report(stage, copy("x"))
+    assert [lost.copy_id for lost in volume(stage).lost] == ["y"]
+
+
+def test_an_empty_start_sets_other_files_aside(stage: Stage) -> None:
+    stop_and_prune(stage)
+    report(stage, copy("y"))
+    assert OperationPhase.SWAPPING in recover_empty(stage, CONTENT)
+    assert start(stage) == {"n1"}
+
+
+def test_a_copy_that_returns_after_an_empty_start_is_not_used(stage: Stage) -> None:
+    stop_and_prune(stage)
+    assert not recover_empty(stage, MISSING)
+    report(stage, copy())
+    assert not start(stage)
+    renew(stage, CONTENT, node="n1")
+    report(stage, copy())
+    assert nodes(stage) == {"n1"}
+
+
+def test_a_bind_mount_starts_empty_only_in_an_empty_directory(stage: Stage) -> None:
+    stop_and_prune(stage, BIND.source, mounts=(BIND,))
+    for state, message in ((CONTENT, "move them away"), (HostPathState.VANISHED, "create the dir")):
+        with pytest.raises(CallError, match=message):
+            recover_empty(stage, state, BIND.source)
+    assert not recover_empty(stage, EMPTY, BIND.source)
+    assert start(stage) == {"n1"}

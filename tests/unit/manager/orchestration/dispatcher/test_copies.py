@@ -1,0 +1,122 @@
+"""The dispatcher on a real store: reports of copies, and the expectations in assignments."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.messages.session import LeaderMessage, VolumeDeleted, WorkerMessage
+from skep.domain.rows.copies import CopyReport, ExpectedCopy, LocalCopy
+from skep.domain.rows.nodes import RemovedVolume
+from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.database.raft.core.model import ProposalUnknown
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import revisions
+from tests.unit.manager.build import service, task
+from tests.unit.manager.orchestration.dispatcher.test_dispatcher import Setup, hello, with_setup
+from tests.unit.manager.streams import FakeStream
+
+W1, ENGINE = NodeId("w1"), "process"
+DATA = Mount(kind=MountKind.VOLUME, source="data", target="/srv/data")
+SPEC = ServiceSpec(
+    name="web", task=TaskSpec(engine=ENGINE, run=RunSpec(command=("serve",), mounts=(DATA,)))
+)
+PLACE = VolumeLocation(service_name="web", slot=1, node_id=W1, engine=ENGINE)
+
+
+async def connect(setup: Setup) -> FakeStream:
+    stream, _ = setup.open(hello())
+    await asyncio.sleep(0.1)
+    return stream
+
+
+async def report(stream: FakeStream, copy_id: str) -> None:
+    copies = (LocalCopy(name="data", engine=ENGINE, id=copy_id),)
+    stream.deliver(WorkerMessage(copies=CopyReport(engine=ENGINE, copies=copies)))
+    await asyncio.sleep(0.1)
+
+
+async def place(setup: Setup, *, has_location: bool = True) -> None:
+    def write(tx: Transaction) -> None:
+        row = replace(service(), spec=SPEC)
+        revisions.create(tx, row)
+        tx.create(replace(task(), service_id=row.id, node_id=W1))
+        if has_location:
+            tx.create(Volume(id=VolumeId("v"), name="data", locations=(PLACE,)))
+
+    await setup.store.update(write)
+    await asyncio.sleep(0.1)
+
+
+def expected_ids(stream: FakeStream) -> list[str]:
+    """Return the IDs in the latest assignment."""
+    frames = (message.assignments for message in stream.messages(LeaderMessage))
+    assignments = [item for frame in frames if frame for item in frame.assignments]
+    copies: tuple[ExpectedCopy, ...] = assignments[-1].copies
+    return [copy.id for copy in copies]
+
+
+@pytest.mark.parametrize("has_location", [True, False])
+@pytest.mark.parametrize("is_report_first", [True, False])
+def test_a_task_learns_its_copy_in_any_order(has_location: bool, is_report_first: bool) -> None:
+    async def body(setup: Setup) -> None:
+        stream = await connect(setup)
+        if is_report_first:
+            await report(stream, "x")
+        await place(setup, has_location=has_location)
+        if not is_report_first:
+            assert not expected_ids(stream)
+            await report(stream, "x")
+        assert expected_ids(stream) == ["x"]
+
+    with_setup(body)
+
+
+def test_a_repeated_report_writes_nothing() -> None:
+    async def body(setup: Setup) -> None:
+        stream = await connect(setup)
+        await place(setup)
+        await report(stream, "x")
+        version = setup.store.version
+        await report(stream, "x")
+        assert setup.store.version == version
+
+    with_setup(body)
+
+
+def test_a_failed_write_is_repeated() -> None:
+    async def body(setup: Setup) -> None:
+        stream = await connect(setup)
+        await place(setup)
+
+        def lose(_: bytes) -> None:
+            raise ProposalUnknown("no word in time")
+
+        setup.raft.commit_hooks = [lose]
+        await report(stream, "x")
+        await asyncio.sleep(1.0)
+        assert not setup.raft.commit_hooks
+        assert expected_ids(stream) == ["x"]
+
+    with_setup(body)
+
+
+def test_a_new_volume_does_not_get_the_id_of_a_deleted_one() -> None:
+    async def body(setup: Setup) -> None:
+        stream = await connect(setup)
+        await report(stream, "deleted")
+        removed = (RemovedVolume(id=VolumeId("old"), name="data", engine=ENGINE),)
+        await setup.store.update(
+            lambda tx: tx.update(replace(setup.node(), removed_volumes=removed))
+        )
+        stream.deliver(WorkerMessage(volume=VolumeDeleted(id=VolumeId("old"), engine=ENGINE)))
+        await asyncio.sleep(0.1)
+        await place(setup)
+        await report(stream, "x")
+        assert expected_ids(stream) == ["x"]
+
+    with_setup(body)
