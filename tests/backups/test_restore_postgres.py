@@ -6,6 +6,7 @@ import json
 
 from tests.compose.cluster import Cluster
 from tests.support import hubimages
+from tests.support.documented_dumps import read_commands
 from tests.support.images import archive_of
 from tests.support.local_cluster import eventually
 
@@ -28,18 +29,18 @@ DATABASE = {
     "environment": {"POSTGRES_PASSWORD": "secret"},
     "healthcheck": {"test": "pg_isready -U postgres", "interval": "1s", "retries": 120},
     "deploy": {"placement": {"constraints": ["node.role == worker"]}},
-    "x-backup": {
-        "dump": "pg_dump -U postgres -Fc postgres",
-        "restore": "pg_restore -U postgres -d postgres --exit-on-error",
-        "verify": "psql -U postgres -Atc 'select count(*) > 0 from orders' | grep t",
-    },
+    "x-backup": read_commands("restore.md"),
 }
 
 
-def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
+def load_image(machines: Cluster) -> None:
     archive = archive_of({"postgres:17": hubimages.images()["library/postgres:17"]})
     for node in machines.nodes[1:]:
         node.execute("docker", "load", stdin=archive)
+
+
+def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
+    load_image(machines)
     machines.add_user("anna", "--role", "deployer", "--stacks", "shop")
     project = machines.project("shop", {"compose.yml": json.dumps({"services": {"db": DATABASE}})})
     project.skep("context", "use", "anna")

@@ -44,10 +44,6 @@ LEFT_OUT = {
     ("restore.md", "skep backup *"): "requires backups: tests/backups/test_restore.py covers it",
     ("storage.md", "ss -K *"): GLUSTER,
     ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
-    (
-        "backups.md",
-        "skep volume import shop_data shop_data.tar",
-    ): "an alternative to the preceding commands, with the same result",
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",
     ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",

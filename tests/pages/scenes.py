@@ -187,11 +187,11 @@ ONE_MACHINE = {
         before={
             "skep node rm --force w1": """
                 skep exec -i shop_db.1 -- psql -U postgres -c 'CREATE TABLE sold (what text)'
-                skep volume export shop_data shop_data.tar
+                skep volume export shop_data shop_data.dump
                 LOST=$(skep service ps shop_db --format '{{.Node}}' | head -n 1)
                 skep local kill $LOST
             """,
-            "skep service scale shop_db=0": """
+            "skep service ps shop_db": """
                 skep exec shop_db.1 -- psql -U postgres -c 'SELECT * FROM sold'
             """,
         },
@@ -213,13 +213,13 @@ ONE_MACHINE = {
         """,
         names={
             "registry.example.org": f"{HOST_ADDRESS}:{PRIVATE_PORT}",
-            "store-Wed.tar": "store-$(date +%a).tar",
+            "store-Wed.dump": "store-$(date +%a).dump",
         },
         before={
             "skep volume export *": """
                 skep exec -i store_db.1 -- psql -U postgres -c 'CREATE TABLE sold (what text)'
             """,
-            "tar *": "skep exec -i store_db.1 -- psql -U postgres -c 'DROP TABLE sold'",
+            "skep volume import *": "skep exec store_db.1 -- psql -U postgres -c 'DROP TABLE sold'",
             "file 2": "skep exec -i store_db.1 -- psql -U postgres -c 'SELECT * FROM sold'",
             "skep node update *": f"curl -sf {WORKER}",
             "skep registry *": """
