@@ -5,16 +5,19 @@ from __future__ import annotations
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.spec.backups import NODES_DESTINATION
-from skep.explain.text import printable
+from skep.explain.text import format_time, printable
 
 
 def describe_backup(backup: Backup) -> str:
     """Return the marks of a backup, such as "possibly inconsistent", or "ok"."""
+    until_ns = backup.pinned_until_ns
     marks = (
         (f"unavailable ({backup.unavailable_reason})", bool(backup.unavailable_reason)),
         ("damaged", backup.is_corrupt),
+        ("suspect", bool(backup.anomaly)),
         ("possibly inconsistent", backup.is_possibly_inconsistent),
         ("pinned", backup.is_pinned),
+        (f"pinned until {format_time(until_ns)}", bool(until_ns) and not backup.is_pinned),
     )
     return ", ".join(mark for mark, is_set in marks if is_set) or "ok"
 
@@ -23,10 +26,13 @@ def describe_series(series: BackupSeries, health: BackupHealth) -> str:
     """Return the state of a series, such as "overdue", or "ok"."""
     states = (
         ("running", health.is_running),
+        ("lost", health.is_lost),
+        ("diverged", health.is_diverged),
         ("damaged", health.is_corrupt),
         ("failed", health.is_failed),
         ("overdue", health.is_overdue),
         ("unavailable", health.is_unavailable),
+        ("suspect", bool(health.anomaly)),
         ("inactive", series.policy is None),
         ("no backup yet", health.last_good_at_ns is None),
     )

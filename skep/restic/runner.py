@@ -116,7 +116,12 @@ class Restic:
         return BackupResult(snapshot_id=snapshot_id, size_bytes=size_bytes, file_count=1)
 
     async def save_directory(
-        self, path: Path, *, parent: str = "", tags: Collection[str] = (), exclude: str = ""
+        self,
+        path: Path,
+        *,
+        parent: str = "",
+        tags: Collection[str] = (),
+        exclude: Sequence[str] = (),
     ) -> str:
         """Save a directory as the only top-level entry of a snapshot, and return the snapshot's ID.
 
@@ -127,12 +132,12 @@ class Restic:
             parent: A snapshot from which to copy the files that have unchanged metadata. By
                 default, every file is read.
             tags: Tags for the snapshot.
-            exclude: The name of an entry of the directory to omit.
+            exclude: restic's patterns for the absolute paths to omit.
         """
         arguments = (
             *("backup", "--host", HOST, f"--parent={_check_id(parent)}" if parent else "--force"),
             *(f"--tag={tag}" for tag in sorted(tags)),
-            *((f"--exclude={path / exclude}",) if exclude else ()),
+            *(f"--exclude={pattern}" for pattern in exclude),
             *("--", path.name),
         )
         # With --json, version 0.14 omits the reason why a file was unreadable.

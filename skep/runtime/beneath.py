@@ -10,7 +10,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,27 +31,31 @@ class Entry(NamedTuple):
     status: os.stat_result
 
 
-def walk_beneath(root: Path | str, excluded: Collection[str] = ()) -> Iterator[Entry]:
+def walk_beneath(
+    root: Path | str, is_excluded: Callable[[str], bool] | None = None
+) -> Iterator[Entry]:
     """Yield every entry under `root`, opening only directories and never following links.
 
     Entries that disappear or are not readable are skipped. This function blocks.
 
     Args:
         root: The directory to walk. Tasks must not be able to control this path.
-        excluded: Names of direct children of `root` to skip.
+        is_excluded: Selects the entries to skip, with everything below them, by relative path.
 
     Raises:
         OSError: The tree is deeper than DEPTH_LIMIT, or another I/O error occurred.
     """
     levels = [_open_level(os.fspath(root), _DIRECTORY, None)]
+    prefixes = [""]
     try:
         while levels:
             fd, names = levels[-1]
             if not names:
                 os.close(levels.pop()[0])
+                prefixes.pop()
                 continue
             name = names.pop()
-            if len(levels) == 1 and name in excluded:
+            if is_excluded is not None and is_excluded(prefixes[-1] + name):
                 continue
             try:
                 status = os.lstat(name, dir_fd=fd)
@@ -60,6 +64,7 @@ def walk_beneath(root: Path | str, excluded: Collection[str] = ()) -> Iterator[E
                     if len(levels) >= DEPTH_LIMIT:
                         raise OSError(errno.ENAMETOOLONG, "directories are nested too deeply")
                     levels.append(_open_level(name, _DIRECTORY | os.O_NOFOLLOW, fd))
+                    prefixes.append(f"{prefixes[-1]}{name}/")
             except OSError as error:
                 if error.errno not in _UNREACHABLE:
                     raise

@@ -31,7 +31,8 @@ def read_backup(cursor: Cursor, settings: Mapping[str, Any], volumes: Volumes) -
     def read_targets(child: Cursor) -> tuple[str, ...]:
         if not child.items():
             raise child.error(f"'volumes' must not be empty; to opt out, use '{KEY}: false'")
-        return tuple(dict.fromkeys(_read_target(item, mounts, volumes) for item in child.items()))
+        items = (_read_targets(item, mounts, volumes) for item in child.items())
+        return tuple(dict.fromkeys(target for targets in items for target in targets))
 
     # An unset variable must not silently disable backups, or send them elsewhere.
     for key in ("schedule", "destination", "dump"):
@@ -52,15 +53,14 @@ def _read_retention(cursor: Cursor) -> Retention:
     return Retention(**cursor.fields(keys.RETENTION).values(RETENTION))
 
 
-def _read_target(cursor: Cursor, mounts: Sequence[Mount], volumes: Volumes) -> str:
+def _read_targets(cursor: Cursor, mounts: Sequence[Mount], volumes: Volumes) -> list[str]:
     """Read a mount target, or the key of a volume that the service mounts."""
     text = cursor.text()
     if text.startswith("/"):
-        return text
+        return [text]
     volume = volumes.by_key.get(text)
-    for mount in mounts:
-        if volume is not None and mount.source == volume.name:
-            return mount.target
+    if matches := [mount for mount in mounts if volume and mount.source == volume.name]:
+        return [mount.target for mount in matches if not mount.is_read_only] or [matches[0].target]
     raise cursor.error(
         f"this service does not mount a volume '{text[:60]}'; specify one of its named volumes, "
         "or the path where a volume is mounted"

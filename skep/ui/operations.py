@@ -121,7 +121,8 @@ def _build_series(series: BackupSeries, health: BackupHealth) -> dict[str, objec
 
 def _build_backup(backup: Backup, series: BackupSeries) -> dict[str, object]:
     is_unusable = backup.is_corrupt or backup.unavailable_reason
-    severity = "bad" if is_unusable else "busy" if backup.is_possibly_inconsistent else ""
+    is_doubtful = backup.is_possibly_inconsistent or backup.anomaly
+    severity = "bad" if is_unusable else "busy" if is_doubtful else ""
     return {
         "id": backup.id,
         "volume": series.volume,

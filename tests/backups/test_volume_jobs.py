@@ -282,3 +282,21 @@ def test_restic_is_confined_without_its_key_and_stops_with_the_job(tmp_path: Pat
         node.shell("truncate -s 500G large")
         asyncio.run(body(node))
         assert len(asyncio.run(Restic(repository).snapshots())) == 1
+
+
+def test_files_that_dumps_stand_for_are_omitted(node: Node) -> None:
+    node.shell(
+        "mkdir -p 'p[g]*/app/uploads/a' 'p[g]*/base' pgx; cd 'p[g]*'; touch .hidden base/1 app/2 "
+        "app/uploads/a/3 ../pgx/4; echo data > ../app.db"
+    )
+    emptied, kept = ("app.db", "p[g]*", "p[g]*/app"), ("p[g]*/app", "p[g]*/app/uploads")
+    result = node.run(BackupAction.SAVE_FILES, emptied_paths=emptied, kept_paths=kept)
+    node.restore(result.snapshot_id, emptied_paths=emptied)
+    files = {path.name: path.read_text() for path in node.volume.rglob("*") if path.is_file()}
+    assert files == {"3": "", "4": "", "app.db": ""}
+    assert result.file_count == len(files)
+    assert os.listdir(node.volume / "p[g]*") == ["app"]
+
+    node.shell("ln -s pgx link")
+    with pytest.raises(Rejected, match="symbolic link"):
+        node.save(emptied_paths=("link",))

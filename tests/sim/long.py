@@ -98,6 +98,7 @@ SCENARIOS = {
     "stranded-restore": "tests.sim.scenarios.restores:stranded_restore",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
+    "shrinking-backups": "tests.sim.scenarios.backups:shrinking_backups",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
     "notifications": "tests.sim.scenarios.notifications:notifications",
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",

@@ -169,6 +169,7 @@ STEPS = (
     "hanging",
     "history",
     "interrupted-backups",
+    "shrinking-backups",
     "judged-canaries",
     "lost-machine",
     "migrated-data",

@@ -47,6 +47,9 @@ class FakeBackend:
         self.failing: set[str] = set()
         self.on_step: Callable[[str], object] = lambda step: None
         self.size_bytes = 1
+        self.dump_bytes: dict[str, int] = {}
+        """The size of a command's dump, if that is not `size_bytes`."""
+        self.copy_id = ""
         self.save_s = STEP_S
         self._numbers = itertools.count()
 
@@ -67,7 +70,10 @@ class FakeBackend:
     ) -> SavedSnapshot:
         self.jobs.append(job)
         saved = await self._save("save", location, job.operation_id)
-        return saved._replace(copy_id=job.copy.id if job.copy else "")
+        if job.command in self.dump_bytes:
+            snapshot = self.repositories[location.path][saved.snapshot_id]
+            snapshot.size_bytes = self.dump_bytes[job.command]
+        return saved._replace(copy_id=self.copy_id or (job.copy.id if job.copy else ""))
 
     async def save_cluster(
         self, location: RepositoryLocation, tag: str, previous: Backup | None

@@ -16,7 +16,7 @@ def test_a_replaced_directory_is_not_entered(tmp_path: Path, replacement: str) -
     for directory in (volume / "swapped", volume / "kept/inner", volume / "skip", outside / "mark"):
         directory.mkdir(parents=True)
     names = []
-    for entry in walk_beneath(volume, excluded=("skip", "inner")):
+    for entry in walk_beneath(volume, lambda path: path in ("skip", "inner")):
         names.append(entry.name)
         if entry.name == "swapped":
             (volume / "swapped").rmdir()

@@ -86,7 +86,7 @@ async def _delete(context: BackupContext, series_id: str, garbage: BackupGarbage
     snapshots = await context.backend.list_snapshots(location)
     # A deposed leader does not know the latest backups. This blocks unless it still has a quorum.
     backups = await context.commit(lambda tx: catalog.list_backups(tx, series_id))
-    retained = {snapshot_id for backup in backups for snapshot_id in _snapshots_of(backup)}
+    retained = {snapshot_id for backup in backups for snapshot_id in backup.snapshot_ids}
     # After a disaster recovery, the repository may have good backups that only the old cluster
     # knew. An unknown snapshot is therefore deleted only if this cluster wrote it.
     unused = [
@@ -100,10 +100,6 @@ async def _delete(context: BackupContext, series_id: str, garbage: BackupGarbage
 
 def _is_from(cluster_id: str, tags: Iterable[str]) -> bool:
     return any(tag.startswith(f"{cluster_id}-") for tag in tags)
-
-
-def _snapshots_of(backup: Backup) -> tuple[str, ...]:
-    return backup.snapshot_id, *backup.image_snapshot_ids
 
 
 async def find_damage(
@@ -126,7 +122,7 @@ async def find_damage(
         return 0
     try:
         listed = set(await backend.list_snapshots(location))
-        if any(row.snapshot_id not in listed for row in backups):
+        if not all(listed.issuperset(row.snapshot_ids) for row in backups):
             await context.commit(lambda tx: catalog.drop_stale(tx, series_id, location, listed))
             backups = [row for row in backups if context.view.get(Backup, row.id)]
         intact = listed if not read_data or await backend.is_intact(location) else set()
@@ -134,7 +130,7 @@ async def find_damage(
         intact = set()
     for backup in backups:
         try:
-            for snapshot_id in _snapshots_of(backup):
+            for snapshot_id in backup.snapshot_ids:
                 if snapshot_id not in intact:
                     await backend.read_back(location, snapshot_id)
                     intact.add(snapshot_id)

@@ -8,7 +8,14 @@ from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import BackupJob
-from skep.domain.rows.backups import Backup, BackupKind, BackupRun, BackupSeries, RepositoryLocation
+from skep.domain.rows.backups import (
+    Backup,
+    BackupKind,
+    BackupRun,
+    BackupSeries,
+    RepositoryLocation,
+    SavedDump,
+)
 from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
 from skep.errors import CallError
 from skep.manager.operations.backups.capture import VolumeCapture
@@ -18,15 +25,17 @@ from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.series import find_copy
 from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, ensure_recovery_key
-from skep.manager.operations.backups.core.sources import NotReady
+from skep.manager.operations.backups.core.sources import NotReady, PlannedDump
 from skep.manager.operations.backups.maintenance import clean_up, find_damage
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import Job
+from skep.manager.orchestration.volumes.divergence import diverged_reason
 
 CHECK_INTERVAL_NS = 7 * 24 * 3600 * SECOND_NS
 """How often a run also reads the earlier backups."""
 HAND_OVER_LIMIT_S = 120.0
 READER_RECHECK_S = 1.0
+_EARLIER_FILES = "only its dumps are new, because the volume has diverged"
 
 
 class Captured(NamedTuple):
@@ -36,6 +45,8 @@ class Captured(NamedTuple):
     kind: BackupKind
     taken_at_ns: int
     is_possibly_inconsistent: bool = False
+    dumps: tuple[SavedDump, ...] = ()
+    anomaly: str = ""
 
 
 class _Postponed(Exception):
@@ -124,7 +135,7 @@ class BackupAttempt:
         self._written_to = location
         return location
 
-    def _plan(self) -> tuple[VolumeCopy, NodeId, BackupJob]:
+    def _plan(self) -> tuple[VolumeCopy, NodeId, BackupJob, list[PlannedDump]]:
         """Select the task and commands again, because preparing a repository can take long."""
         context, copy = self._context, self._volume.find_copy()
         if copy is None:
@@ -137,25 +148,51 @@ class BackupAttempt:
             raise _Postponed(str(problem)) from None
         if node_id != self._job.state.node_id:
             raise _Postponed("the volume's tasks keep moving to other nodes")
-        return copy, node_id, replace(job, operation_id=self._run_id)
+        job = replace(job, operation_id=self._run_id)
+        dumps = [] if job.command else sources.plan_dumps(context.view, copy, job)
+        return copy, node_id, job, dumps
 
     async def _save_volume(self, location: RepositoryLocation) -> Captured:
         context = self._context
-        copy, node_id, job = self._plan()
+        copy, node_id, job, planned = self._plan()
+        anomaly = sources.find_layout(context.view, copy).problem
         await self._volume.quiesce(copy, node_id)
         if (latest := catalog.find_latest_good(context.view, self._series_id)) is not None:
             parent = latest.snapshot_id if latest.repository == location else ""
             job = replace(job, snapshot_id=parent, expects_files=latest.size_bytes > 0)
         taken_at_ns = context.store.wall_ns
-        had_writer = sources.has_writer(context.view, copy, taken_at_ns)
+        # The dumps come first, so that the files which a database refers to are saved too.
+        dumps = tuple([await self._save_dump(location, copy, dump) for dump in planned])
+        if dumps and (reason := diverged_reason(context.view, copy.volume, node_id)):
+            snapshot, anomaly = self._reuse_files(location, dumps, reason), _EARLIER_FILES
+            return Captured(snapshot, BackupKind.MIXED, taken_at_ns, True, dumps, anomaly)
+        had_writer = sources.has_writer(context.view, copy, taken_at_ns, planned)
         save = context.backend.save_volume(location, node_id, job)
         snapshot = await self._volume.read(copy, node_id, save)
         if job.command:
             return Captured(snapshot, BackupKind.DUMP, taken_at_ns)
-        had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns)
+        had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns, planned)
         if copy.spec.stop:
             await self._hand_over()
-        return Captured(snapshot, BackupKind.FILES, taken_at_ns, had_writer)
+        kind = BackupKind.MIXED if dumps else BackupKind.FILES
+        return Captured(snapshot, kind, taken_at_ns, had_writer, dumps, anomaly)
+
+    async def _save_dump(
+        self, location: RepositoryLocation, copy: VolumeCopy, dump: PlannedDump
+    ) -> SavedDump:
+        save = self._context.backend.save_volume(location, dump.node_id, dump.job)
+        snapshot = await self._volume.read(copy, dump.node_id, save)
+        return SavedDump(service=dump.service, path=dump.path, snapshot_id=snapshot.snapshot_id)
+
+    def _reuse_files(
+        self, location: RepositoryLocation, dumps: tuple[SavedDump, ...], reason: str
+    ) -> SavedSnapshot:
+        """Return the latest backup's files, so that the dumps of a diverged copy can continue."""
+        latest = catalog.find_latest_good(self._context.view, self._series_id)
+        paths = {dump.path for dump in dumps}
+        if not latest or latest.repository != location or {d.path for d in latest.dumps} != paths:
+            raise BackupFailed(reason)
+        return SavedSnapshot(latest.snapshot_id, copy_id=latest.copy_id)
 
     async def _hand_over(self) -> None:
         """Keep the service stopped until the backup of its next volume holds it too.
@@ -193,6 +230,10 @@ class BackupAttempt:
         assert location is not None
         try:
             size_bytes = await context.backend.read_back(location, captured.snapshot.snapshot_id)
+            dumps = []
+            for dump in captured.dumps:
+                dump_bytes = await context.backend.read_back(location, dump.snapshot_id)
+                dumps.append(replace(dump, size_bytes=dump_bytes))
             backup = Backup(
                 id=self._backup_id,
                 series_id=self._series_id,
@@ -201,7 +242,9 @@ class BackupAttempt:
                 snapshot_id=captured.snapshot.snapshot_id,
                 image_snapshot_ids=captured.snapshot.image_snapshot_ids,
                 taken_at_ns=captured.taken_at_ns,
-                size_bytes=size_bytes,
+                size_bytes=size_bytes + sum(dump.size_bytes for dump in dumps),
+                dumps=tuple(dumps),
+                anomaly=captured.anomaly[: runs.ERROR_LIMIT],
                 copy_id=captured.snapshot.copy_id,
                 is_possibly_inconsistent=captured.is_possibly_inconsistent,
             )

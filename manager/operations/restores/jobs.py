@@ -22,6 +22,7 @@ from skep.manager.operations.backups.access import repository_for_worker
 from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core.mounts import list_mounted_paths
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.steps import JobResult
 from skep.manager.orchestration.volumes.copies import expect_copy
@@ -77,13 +78,19 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         is_confined=is_limited(act_for(Transaction(view, 0), operation.author)),
         keep_previous=is_new_copy or bool(restore.unconfirmed),
     )
-    if part.backup_id and action is (
-        BackupAction.LOAD_DUMP if part.is_dump else BackupAction.STAGE
-    ):
+    is_load = action is BackupAction.LOAD_DUMP
+    if part.backup_id and (is_load or (action is BackupAction.STAGE and not part.is_dump_only)):
         backup = find(view, Backup, part.backup_id)
-        repository = repository_for_worker(view, backup.repository)
-        job = replace(job, repository=repository, snapshot_id=backup.snapshot_id)
-    if action is BackupAction.LOAD_DUMP:
+        saved = part.dumps[restore.dump_index] if is_load and part.dumps else backup
+        job = replace(
+            job,
+            repository=repository_for_worker(view, backup.repository),
+            snapshot_id=saved.snapshot_id,
+            emptied_paths=tuple(dump.path for dump in part.dumps),
+        )
+    if action is BackupAction.SWAP:
+        job = replace(job, mounted_paths=list_mounted_paths(view, part))
+    if is_load:
         task, is_confined = _get_task(view, restore)
         job = replace(job, task_id=task.id, command=restore.load_command, is_confined=is_confined)
     return job

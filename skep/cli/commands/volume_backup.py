@@ -61,6 +61,8 @@ _BACKUP_FIELDS: Fields[_BackupRow] = (
     Field("repository", "", lambda row: row.backup.repository.path),
     Field("node_id", "", lambda row: row.backup.repository.node_id),
     Field("snapshot", "", lambda row: row.backup.snapshot_id),
+    Field("dumps", "", lambda row: {d.path or ".": d.snapshot_id for d in row.backup.dumps}),
+    Field("anomaly", "", lambda row: row.backup.anomaly),
 )
 
 _SERIES_FIELDS: Fields[_SeriesRow] = (

@@ -33,6 +33,8 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
     dry_run = await start(backup=options.backup or "", at_ns=at_ns, slot=options.slot, dry_run=True)
     plan = restore_wait.get_restore(dry_run)
     part = plan.parts[0]
+    if part.anomaly:
+        note(f"warning: this backup is suspect: {part.anomaly}")
     if part.is_possibly_inconsistent:
         note("warning: this backup is possibly inconsistent, because a task was using the files")
     if plan.target is RestoreTarget.EXISTING and not options.force:

@@ -78,6 +78,14 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """The snapshot to restore or, when saving, the latest good snapshot."""
     task_id: TaskId | None = None
     command: str = ""
+    emptied_paths: tuple[str, ...] = ()
+    """The paths in the volume that dumps stand for. SAVE_FILES omits the entries of directories,
+    and STAGE truncates files.
+    """
+    kept_paths: tuple[str, ...] = ()
+    """For SAVE_FILES, the entries of those directories that are saved nevertheless."""
+    mounted_paths: tuple[str, ...] = ()
+    """For SWAP, the paths that must not be seeded or populated, even if they are empty."""
     expects_files: bool = False
     """For SAVE_FILES, whether an empty volume is an error, because it used to have files."""
     keep_previous: bool = False

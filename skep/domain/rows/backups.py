@@ -95,6 +95,18 @@ class BackupKind(enum.Enum):
     FILES = "files"
     DUMP = "dump"
     CLUSTER = "cluster"
+    MIXED = "mixed"
+    """Dumps that stand for parts of a volume, and all of its other files."""
+
+
+class SavedDump(Struct, frozen=True, kw_only=True):
+    """A dump in a mixed backup."""
+
+    service: str
+    path: str
+    """The subpath of the mount that the dump stands for, or "" for the volume's root."""
+    snapshot_id: str
+    size_bytes: int = 0
 
 
 class RepositoryLocation(Struct, frozen=True, kw_only=True):
@@ -188,7 +200,9 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """The node that has the copy. Absent if the volume is shared or the copy was lost."""
     node_name: str = ""
     is_lost: bool = False
-    """Whether the copy was lost with its node or cluster, and has not been restored."""
+    """Whether the copy was lost, and has not been recovered."""
+    is_copy_succeeded: bool = False
+    """Whether a move or a restore has carried the data to another copy since the latest backup."""
     policy: BackupPolicy | None = None
     """The effective policy. Absent if no service uses the copy anymore."""
     applied_policy: BackupPolicy | None = None
@@ -232,7 +246,7 @@ class Backup(Object, frozen=True, kw_only=True):
     kind: BackupKind
     repository: RepositoryLocation
     snapshot_id: str
-    """The full ID of the restic snapshot."""
+    """The full ID of the restic snapshot. In a mixed backup, it has the files."""
     taken_at_ns: int
     """When the backup started. It may not contain later writes."""
     size_bytes: int = 0
@@ -245,10 +259,24 @@ class Backup(Object, frozen=True, kw_only=True):
     """Whether a later read found missing or corrupt data."""
     is_pinned: bool = False
     """Whether retention skips this backup, because the volume was lost or recreated after it."""
+    pinned_until_ns: int = 0
+    """Until when retention skips this backup, because the next one has an anomaly, or 0."""
+    anomaly: str = ""
+    """Why the backup may be missing data, although it is complete."""
+    last_good_id: str = ""
+    """The pinned backup that may have the missing data."""
+    dumps: tuple[SavedDump, ...] = ()
+    """The dumps of a mixed backup. The dump of the series' service comes last."""
     image_snapshot_ids: tuple[str, ...] = ()
     """For the cluster, the snapshots of the built-in images, which its backups share."""
     unavailable_reason: str = ""
     """Why the node that stores the backup cannot serve it. Set only in API responses."""
+
+    @property
+    def snapshot_ids(self) -> tuple[str, ...]:
+        """All snapshots that belong to the backup."""
+        dumps = (dump.snapshot_id for dump in self.dumps)
+        return self.snapshot_id, *dumps, *self.image_snapshot_ids
 
 
 class BackupHealth(Struct, frozen=True, kw_only=True):
@@ -274,6 +302,12 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     is_unavailable: bool = False
     """Whether the latest undamaged backup is on a node that cannot serve it."""
     is_running: bool = False
+    is_lost: bool = False
+    """Whether the copy is lost or missing, so that it cannot be backed up."""
+    is_diverged: bool = False
+    """Whether the copy has diverged, so that only its dumps can be saved."""
+    anomaly: str = ""
+    """Why the latest backup may be missing data, and which backup is pinned because of that."""
 
 
 class UncoveredData(Struct, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import NodeId, Struct, VolumeId
+from skep.domain.rows.backups import SavedDump
 
 
 class RestoreTarget(enum.Enum):
@@ -31,7 +32,12 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     """The backup, or "" if a lost volume starts empty or the data is imported."""
     taken_at_ns: int = 0
     is_dump: bool = False
+    """Whether there is any dump to load."""
+    dumps: tuple[SavedDump, ...] = ()
+    """For a mixed backup, the dumps that are loaded after its files are in place."""
     is_possibly_inconsistent: bool = False
+    anomaly: str = ""
+    """Why the backup may be missing data, and which backup may have it."""
     engine: str = ""
     service: str = ""
     """The service from which the one-off run for a dump or a check is derived."""
@@ -53,6 +59,11 @@ class RestorePart(Struct, frozen=True, kw_only=True):
         return bool(self.backup_id) or self.is_dump or self.is_emptied
 
     @property
+    def is_dump_only(self) -> bool:
+        """Whether one dump stands for all files of the volume."""
+        return self.is_dump and not self.dumps
+
+    @property
     def source(self) -> str:
         """A name for the origin of the data, for messages."""
         return f"backup {self.backup_id}" if self.backup_id else "the imported file"
@@ -72,6 +83,8 @@ class Restore(Struct, frozen=True, kw_only=True):
     ignore_budget: bool = False
     part_index: int = 0
     """The part that the current phase is working on."""
+    dump_index: int = 0
+    """The dump of that part that the current run loads."""
     is_swapped: bool = False
     """Whether the node may have started to replace files."""
     run_id: str = ""

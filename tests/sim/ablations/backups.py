@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.manager.operations.backups import capture
-from skep.manager.operations.backups.core import steps
+from skep.manager.operations.backups.core import anomalies, dumps, steps
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -17,7 +17,21 @@ def _forget_pending_hooks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(steps, "set_pending_hooks", lambda *_: None)
 
 
+def _dump_whole_volumes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(dumps, "get_path", lambda mount: "")
+
+
+def _trust_every_backup(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(anomalies, "assess", lambda tx, backup: backup)
+
+
 BACKUPS = {
+    "a dump stands for one mount": Ablation(
+        _dump_whole_volumes, "shrinking-backups", range(1), ("omits files",)
+    ),
+    "a shrunken backup pins the last good one": Ablation(
+        _trust_every_backup, "shrinking-backups", range(1), ("deleted the last good backup",)
+    ),
     "backups wait for tasks to exit": Ablation(
         _save_without_waiting, "interrupted-backups", range(1), ("while a task runs",)
     ),

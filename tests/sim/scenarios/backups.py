@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from unittest import mock
 
-from skep.domain.base import pairs
+from skep.domain.base import pairs, replace
 from skep.domain.rows.backups import Backup, BackupDestination, BackupEndpoint, BackupSeries
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
-from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
 from skep.manager.operations.backups.adapters import backend as adapter
 from skep.manager.operations.backups.core import sources
@@ -29,6 +29,7 @@ SPEC = ServiceSpec(
     task=TaskSpec(run=RunSpec(command=("serve",), mounts=(MOUNT,))),
     backup=BackupSpec(stop=True, policy=BackupPolicy(destination="s3", keep=Retention(last=1))),
 )
+FULL_BYTES = 1_000_000
 DESTINATION = BackupDestination(id="s3", endpoint=BackupEndpoint(url="s3:https://s3.test/bucket"))
 
 
@@ -58,6 +59,44 @@ async def interrupted_backups(world: World) -> None:
             backup = await wait_for_backup(client, started)
             if list(backend.repositories[backup.repository.path]) != [backup.snapshot_id]:
                 world.problem("violation: the repository does not match the catalog")
+
+
+async def shrinking_backups(world: World) -> None:
+    """A database that shares its volume with uploads is emptied, and backups continue.
+
+    Every backup must have the uploads, and the last one with the database's data must remain.
+    """
+    backend = FakeBackend()
+    with (
+        errors_are_problems(world),
+        mock.patch.object(adapter, "ResticBackend", return_value=backend),
+        mock.patch.object(sources, "why_cannot_back_up", return_value=""),
+    ):
+        cluster = SimCluster(world)
+        for worker in cluster.workers:
+            worker.engines = (DOCKER,)
+        client = await start_cluster(cluster)
+        leader = cluster.leader()
+        assert leader is not None
+        assert SPEC.backup is not None
+        await leader.store.update(lambda tx: tx.create(DESTINATION))
+        run = RunSpec(image="db", mounts=(replace(MOUNT, subpath="pg"),))
+        backup = replace(SPEC.backup, stop=False, dump="dump", restore="load")
+        task = TaskSpec(engine=DOCKER, run=run)
+        await client.services.create(ServiceSpec(name="db", task=task, backup=backup))
+        await wait_for_services(cluster)
+        for backend.dump_bytes["dump"] in (FULL_BYTES, 100, 100):
+            backend.jobs.clear()
+            (started,) = await client.backups.start("data")
+            await wait_for_backup(client, started)
+            if all(job.command for job in backend.jobs):
+                world.problem("violation: a backup omits files that its dump does not stand for")
+        snapshots = [entry for rows in backend.repositories.values() for entry in rows.values()]
+        listed = (await client.backups.list()).backups
+        if not any(row.size_bytes >= FULL_BYTES for row in listed) or not any(
+            entry.size_bytes == FULL_BYTES for entry in snapshots
+        ):
+            world.problem("violation: retention deleted the last good backup")
 
 
 async def _crash_leader_during(cluster: SimCluster, backend: FakeBackend, step: str) -> None:

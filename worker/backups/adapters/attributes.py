@@ -13,7 +13,7 @@ import stat
 import struct
 import subprocess
 import tempfile
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from skep.errors import Rejected
@@ -62,8 +62,8 @@ class Inventory:
     """Whether some file last changed during the period that was passed to `scan`."""
 
 
-def scan(directory: str, excluded: str, period_ns: range) -> Inventory:
-    """Summarize a volume without its entry `excluded`.
+def scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -> Inventory:
+    """Summarize a volume without the relative paths that `is_excluded` selects.
 
     Raises:
         Rejected: A file could not be restored as it is.
@@ -72,7 +72,7 @@ def scan(directory: str, excluded: str, period_ns: range) -> Inventory:
     root = os.stat(directory)
     inventory = Inventory(tags=_find_xattr_tags(read_xattrs(directory), root))
     groups = {root.st_gid, *((os.getegid(), *os.getgroups()) if os.geteuid() else ())}
-    for entry in walk_beneath(directory, (excluded,)):
+    for entry in walk_beneath(directory, is_excluded):
         status = entry.status
         inventory.entry_count += 1
         if stat.S_ISSOCK(status.st_mode):

@@ -18,7 +18,8 @@ from skep.domain.messages.backups import BackupResult
 from skep.errors import Rejected
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
-from skep.worker.backups.adapters import attributes, mounts
+from skep.runtime.beneath import open_beneath
+from skep.worker.backups.adapters import attributes, mounts, omissions
 from skep.worker.backups.adapters.protocol import HelperRequest
 from skep.worker.backups.adapters.staging import Workspace
 from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
@@ -40,14 +41,18 @@ async def save(request: HelperRequest, workspace: Workspace) -> BackupResult:
     started_at_ns = time.time_ns() - _TIMESTAMP_ERROR_NS
     path, period_ns = _prepare_change_detection(request, directory)
     excluded = RESTORE_WORKSPACE if workspace.is_in_volume else ""
-    inventory = attributes.scan(directory, excluded, period_ns)
+    omissions.reject_links(job, directory)
+    inventory = attributes.scan(
+        directory, lambda entry: entry == excluded or omissions.is_omitted(job, entry), period_ns
+    )
     _check_not_empty(request, inventory.entry_count)
     restic = _create_restic(request, directory, writable=False)
 
     async def run(parent: str) -> str:
         source = Path(mounts.DATA) if restic.root else path
         tags = (job.operation_id, *inventory.tags)
-        return await restic.save_directory(source, parent=parent, tags=tags, exclude=excluded)
+        exclude = omissions.list_patterns(job, source) + [str(source / excluded)] * bool(excluded)
+        return await restic.save_directory(source, parent=parent, tags=tags, exclude=exclude)
 
     parent = job.snapshot_id if period_ns and not inventory.has_changes_in_period else ""
     try:
@@ -77,6 +82,9 @@ async def stage(request: HelperRequest, workspace: Workspace) -> None:
         if job.snapshot_id:
             restic = _create_restic(request, directory, writable=True)
             await _extract(restic, job.snapshot_id, directory)
+            for name in os.listdir(directory) if job.emptied_paths else ():
+                with open_beneath(directory, name) as volume:
+                    omissions.truncate_files(job, volume)
         workspace.finish_staging(job.operation_id, job.snapshot_id)
     except BaseException:
         # The files may have filled the disk that running tasks need.

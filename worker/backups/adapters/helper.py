@@ -28,6 +28,7 @@ from skep.runtime.beneath import open_beneath
 from skep.worker.backups.adapters import files, mounts
 from skep.worker.backups.adapters.protocol import HelperRequest, HelperResponse, Location
 from skep.worker.backups.adapters.staging import Workspace
+from skep.worker.engine.docker.adapters import trees
 from skep.worker.storage.adapters.directories import delete
 from skep.worker.storage.core.entering import path_below
 
@@ -83,12 +84,14 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
             asyncio.run(files.stage(request, workspace))
         case BackupAction.SWAP:
             workspace.swap(job.operation_id)
+            trees.record_restored(Path(request.location.source.device), job.mounted_paths)
         case BackupAction.COMMIT:
             kept_path = workspace.commit(job.operation_id, keep_previous=job.keep_previous)
             return BackupResult(kept_path=kept_path)
         case _:
             assert job.action is BackupAction.REVERT
             workspace.revert(job.operation_id)
+            trees.record_restored(Path(request.location.source.device), ())
     return BackupResult()
 
 

@@ -101,7 +101,7 @@ def accuse_changed(brick: Path, since_s: float) -> int:
         if os.stat(files).st_ctime >= since_s:
             _accuse(index, files)
             count += 1
-        for entry in walk_beneath(files, excluded=(".glusterfs",)):
+        for entry in walk_beneath(files, lambda path: path == ".glusterfs"):
             if entry.status.st_ctime >= since_s:
                 # It may have been deleted concurrently.
                 with contextlib.suppress(FileNotFoundError):

@@ -22,6 +22,11 @@ def observe_backups(view: View, now_ns: int) -> Iterator[Condition]:
         if series is None or series.policy is None:
             continue
         subject = f"Backup of {series.title}"
+        if health.anomaly:
+            # A separate incident, so that it does not hide a failure during the following weeks.
+            lines = [health.anomaly, "Details: skep backup ls"]
+            title = f"{subject} is suspect"
+            yield Condition(f"{key}/anomaly", State.FAILING, title, lines.copy, FAILURE_DELAY_S)
         problems = (
             ("is corrupt", health.is_corrupt),
             ("failed", health.is_failed),

@@ -100,7 +100,11 @@ def find_copy(view: View, export: VolumeExport, node_id: NodeId | None) -> Volum
     """Return the copy that services use on a node, with the `x-backup` that applies."""
     volume = view.get(Volume, export.volume_id)
     copy = None if volume is None else Coverage(view).find_copy(volume, node_id)
-    return copy._replace(spec=replace(copy.spec, dump="")) if copy and export.files else copy
+    if copy is None or not copy.spec.dump:
+        return copy
+    # A file has either a dump or files, and only the files are complete if there are others.
+    is_dump = not export.files and sources.find_layout(view, copy).is_dump_only
+    return copy if is_dump else copy._replace(spec=replace(copy.spec, dump=""))
 
 
 def plan(
@@ -154,6 +158,10 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
     export = replace(get_export(step.state), is_dump=source.is_dump)
     service = "" if copy is None else copy.service.name
     step.update(export=export, service=service, node_id=source.node.id)
+    if copy and not (export.files or source.is_dump):
+        layout = sources.find_layout(tx, copy)
+        reason = "the files are exported instead of a dump, which covers only part of the volume"
+        step.write(warning=layout.problem or (reason if layout.dumps else ""))
     if (old_copy := source.volume.old_copy_on(source.node.id)) and old_copy.is_partial:
         step.write(
             warning=f"the copy on {source.node.name} is incomplete, because a move, restore or "
@@ -202,7 +210,8 @@ def record_sent(step: Step[BackupRun], had_writer: bool) -> None:
     """Record that the client has all data, and whether a task could write to it meanwhile."""
     step.update(export=replace(get_export(step.state), is_sent=True))
     if had_writer:
-        step.write(warning="the files are possibly inconsistent, because a task was using them")
+        warning = "the files are possibly inconsistent, because a task was using them"
+        step.write(warning="; ".join(filter(None, (step.operation.warning, warning))))
 
 
 def finish(step: Step[BackupRun], failure: BackupFailed | None = None) -> None:

@@ -6,7 +6,7 @@ release or a rollback, so existing settings produce a warning instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 import msgspec
 
@@ -24,6 +24,7 @@ from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core import dumps
 from skep.manager.operations.backups.core.coverage import resolve_policy
 from skep.manager.operations.backups.core.destinations import get_destination
 from skep.manager.operations.backups.core.settings import get_settings
@@ -59,7 +60,7 @@ def check_services(
             continue
         warnings += _list_bind_warnings(tx, spec)
         warnings += list_warnings(tx, stack, spec)
-    return tuple(dict.fromkeys(warnings))
+    return tuple(dict.fromkeys((*_list_dump_warnings(tx, specs.values()), *warnings)))
 
 
 def find_cluster_problem(view: View, policy: BackupPolicy, stack: str | None) -> str:
@@ -157,12 +158,27 @@ def _find_volume_problem(view: View, spec: ServiceSpec, backup: BackupSpec) -> s
             return f"x-backup.volumes lists {target[:200]}, which is not a volume; {advice}"
         if backup.dump and target not in writable:
             return f"a dump cannot be restored into {target}, which is mounted read-only"
-    if backup.dump and len({volumes[target][0] for target in targets}) > 1:
-        return (
-            f"a dump replaces one volume, but there are several ({', '.join(targets[:5])}); "
-            "select one with x-backup.volumes"
-        )
-    return ""
+    retained = (target for target in volumes if target not in named_targets(spec))
+    mounts = dumps.list_dump_mounts(spec, retained)
+    return dumps.describe_ambiguity(mounts) if len(mounts) > 1 else ""
+
+
+def _list_dump_warnings(view: View, specs: Collection[ServiceSpec]) -> Iterator[str]:
+    """Yield a warning for each dump that cannot be used once these specs have been written."""
+    written = {spec.name: spec for spec in specs}
+    current = {row.name: row.spec for row in view.all(Service) if row.one_off is None} | written
+    for spec in current.values():
+        dump_mounts = dumps.list_dump_mounts(spec)
+        if len(dump_mounts) != 1 or not (source := dump_mounts[0].source):
+            continue
+        users = [
+            dumps.VolumeUser(other, mounts, dump_mounts if other is spec else ())
+            for other in current.values()
+            if (mounts := [mount for mount in other.task.run.mounts if mount.source == source])
+        ]
+        is_affected = any(user.spec.name in written for user in users)
+        if is_affected and (problem := dumps.divide(users).problem):
+            yield f"{source}: {problem}"
 
 
 def _find_excess(policy: BackupPolicy) -> str:

@@ -23,6 +23,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.retention import select_retained
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.core.step import list_states
+from skep.manager.orchestration.volumes.divergence import diverged_reason
 
 ABANDONED_LIMIT = 32
 REPLACEMENT_DELAY_NS = 300 * SECOND_NS
@@ -57,6 +58,7 @@ def list_in_use(view: View) -> set[str]:
 
 def expire(tx: Transaction, series_id: str) -> None:
     """Remove the backups that the retention of the series' latest run no longer selects."""
+    _end_pins(tx, series_id)
     policy = get_series(tx, series_id).applied_policy
     if policy is None or policy.keep is None or get_settings(tx).is_paused:
         return
@@ -71,16 +73,30 @@ def expire(tx: Transaction, series_id: str) -> None:
     if get_settings(tx).policy and (cluster := find_latest_good(tx, CLUSTER_SERIES)):
         saved = [row.id for row in good if row.created_at_ns < cluster.taken_at_ns]
         retained.update(saved[-1:] if series_id != CLUSTER_SERIES else ())
-    expired = [row for row in backups if row.id not in retained and not row.is_pinned]
+    expired = [row for row in backups if row.id not in retained and not _is_pinned(row)]
     for backup in expired[:REMOVALS_LIMIT]:
         remove(tx, backup)
+
+
+def _is_pinned(backup: Backup) -> bool:
+    return backup.is_pinned or backup.pinned_until_ns > 0
+
+
+def _end_pins(tx: Transaction, series_id: str) -> None:
+    """End the pins that have expired, unless the volume's own data is in doubt."""
+    series = get_series(tx, series_id)
+    volume = tx.get(Volume, series.volume_id)
+    is_diverged = volume and series.node_id and diverged_reason(tx, volume, series.node_id)
+    if not (series.is_lost or is_diverged or get_settings(tx).is_paused):
+        for backup in list_backups(tx, series_id):
+            if 0 < backup.pinned_until_ns <= tx.now_ns:
+                tx.update(replace(backup, pinned_until_ns=0))
 
 
 def remove(tx: Transaction, backup: Backup) -> None:
     """Remove a backup from the catalog, and schedule the deletion of its data."""
     tx.remove(Backup, backup.id)
-    snapshot_ids = (backup.snapshot_id, *backup.image_snapshot_ids)
-    add_garbage(tx, backup.series_id, backup.repository, snapshot_ids)
+    add_garbage(tx, backup.series_id, backup.repository, backup.snapshot_ids)
 
 
 def drop_stale(
@@ -98,7 +114,10 @@ def drop_stale(
     if all(row.created_at_ns < restored_at_ns for row in backups):
         in_use = list_in_use(tx)
         for row in backups:
-            if not (row.snapshot_id in snapshot_ids or row.is_pinned or row.id in in_use):
+            is_listed = row.snapshot_id in snapshot_ids and all(
+                dump.snapshot_id in snapshot_ids for dump in row.dumps
+            )
+            if not (is_listed or row.is_pinned or row.id in in_use):
                 tx.remove(Backup, row.id)
 
 
@@ -115,8 +134,23 @@ def add_garbage(
 
 def pin_latest(tx: Transaction, series_id: str) -> None:
     """Exempt the latest good backup from retention, because the volume no longer has its data."""
-    if (backup := find_latest_good(tx, series_id)) is not None and not backup.is_pinned:
-        tx.update(replace(backup, is_pinned=True))
+    latest = find_latest_good(tx, series_id)
+    for backup in () if latest is None else (latest, tx.get(Backup, latest.last_good_id)):
+        if backup is not None and not backup.is_pinned:
+            tx.update(replace(backup, is_pinned=True))
+
+
+def describe_anomaly(view: View, backup: Backup) -> str:
+    """Return why a backup may be missing data, and which backup has it, or "".
+
+    A change is no longer an anomaly once the backup before it has been deleted or unpinned.
+    """
+    if not backup.last_good_id:
+        return backup.anomaly
+    good = view.get(Backup, backup.last_good_id)
+    if good is None or not _is_pinned(good):
+        return ""
+    return f"{backup.anomaly}; the last good backup, {good.id}, is pinned"
 
 
 def mark_damaged(tx: Transaction, backup_id: str) -> None:
@@ -157,3 +191,11 @@ def record_restore(tx: Transaction, backup: Backup, volume: Volume, node_id: Nod
     if series is not None and series.volume == volume.name:
         node_id = node_id if series.node_name else None
         tx.update(replace(series, volume_id=volume.id, node_id=node_id, is_lost=False))
+    record_succession(tx, backup, volume)
+
+
+def record_succession(tx: Transaction, backup: Backup, volume: Volume) -> None:
+    """Record that a series' next backup continues a restored one, whichever copy it comes from."""
+    series = tx.get(BackupSeries, backup.series_id)
+    if series is not None and series.volume_id == volume.id:
+        tx.update(replace(series, is_copy_succeeded=True))

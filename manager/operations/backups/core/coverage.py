@@ -7,7 +7,7 @@ that mounting a volume does not grant control over its schedule, content or rete
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from skep.domain.base import NodeId, replace
@@ -18,9 +18,16 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.backups import DEFAULT_RETENTION, NODES_DESTINATION, BackupPolicy, BackupSpec
 from skep.domain.spec.service import ServiceMode, ServiceSpec
 from skep.domain.spec.storage import SHARED, Mount, MountKind
-from skep.domain.storage import StorageKind, is_single_replica, normalize_path, writable_storage_of
+from skep.domain.storage import (
+    StorageKind,
+    is_single_replica,
+    normalize_path,
+    retained_targets,
+    writable_storage_of,
+)
 from skep.domain.volumes import is_node_local
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core import dumps
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
@@ -183,13 +190,14 @@ class Coverage:
             service = self._view.named(Service, name)
             if service is None or service.one_off is not None:
                 continue
-            mounts, stack = (
-                find_mounts(service.spec, volume, matcher),
-                stack_name(self._view, service),
-            )
+            stack = stack_name(self._view, service)
+            # During an update, a task may still use a volume that the latest spec does not mount.
+            specs = _list_specs(self._view, service)
+            spec = next((s for s in specs if find_mounts(s, volume, matcher)), service.spec)
+            mounts = find_mounts(spec, volume, matcher)
             if mounts and not self._is_preview(stack):
                 is_writer = not all(mount.is_read_only for mount in mounts)
-                uses.append(_Use(service, stack, is_writer, _select_spec(service.spec, mounts)))
+                uses.append(_Use(service, stack, is_writer, _select_spec(spec, mounts)))
         return sorted(
             uses,
             key=lambda use: (
@@ -211,8 +219,10 @@ class Coverage:
         spec, exclusion = use.spec or BackupSpec(), ""
         if spec.is_disabled:
             exclusion = f"{use.service.name} sets 'x-backup: false'"
-        elif spec.dump and self._is_scaled_down(use.service, slots):
-            exclusion = f"{use.service.name} is stopped or scaled down, so its dump cannot run"
+        elif spec.dump and is_scaled_down(self._view, use.service, slots):
+            users = list_users(self._view, volume, node_id, {use.service.name: None})
+            if dumps.divide(users).is_dump_only:
+                exclusion = f"{use.service.name} is stopped or scaled down, so its dump cannot run"
         policy = resolve_policy(spec.policy, self._policy)
         return VolumeCopy(
             volume=volume,
@@ -226,16 +236,59 @@ class Coverage:
             exclusion=exclusion,
         )
 
-    def _is_scaled_down(self, service: Service, slots: Sequence[Slot]) -> bool:
-        if service.spec.mode is not ServiceMode.REPLICATED:
-            return False
-        if service.is_sleeping:
-            # The backup wakes it, with one replica.
-            return not (is_single_replica(service.spec) or not slots or (service.name, 1) in slots)
-        tasks = self._view.tasks_of_service(service.id)
-        desired = {(service.name, task.slot) for task in tasks if task.is_wanted}
-        is_surplus = len(desired) >= service.spec.replicas and desired.isdisjoint(slots)
-        return not service.spec.replicas or (bool(slots) and is_surplus)
+
+def is_scaled_down(view: View, service: Service, slots: Sequence[Slot]) -> bool:
+    """Return whether a service is not meant to have a task in any of these slots."""
+    if service.spec.mode is not ServiceMode.REPLICATED:
+        return False
+    if service.is_sleeping:
+        # The backup wakes it, with one replica.
+        return not (is_single_replica(service.spec) or not slots or (service.name, 1) in slots)
+    tasks = view.tasks_of_service(service.id)
+    desired = {(service.name, task.slot) for task in tasks if task.is_wanted}
+    is_surplus = len(desired) >= service.spec.replicas and desired.isdisjoint(slots)
+    return not service.spec.replicas or (bool(slots) and is_surplus)
+
+
+def list_users(
+    view: View, volume: Volume, node_id: NodeId | None, dumping: Mapping[str, Task | None]
+) -> list[dumps.VolumeUser]:
+    """Return the current and the running revisions that mount a copy, except those of previews.
+
+    Args:
+        view: The cluster state.
+        volume: The volume.
+        node_id: The node that has the copy, or None for all copies.
+        dumping: The services whose dumps may be used, each with the task that would run it.
+    """
+    names = {at.service_name for at in volume.locations if node_id in (None, at.node_id)}
+    names |= {lost.service_name for lost in volume.lost if node_id is None}
+    names |= VolumeUsers(view).find(volume.name) if _is_shared(volume) else set()
+    matcher, users = VolumeMatcher(volume.name), []
+    for service in filter(None, (view.named(Service, name) for name in sorted(names))):
+        stack = view.named(Stack, stack_name(view, service))
+        if service.one_off is not None or (stack is not None and stack.preview is not None):
+            continue
+        for spec in _list_specs(view, service):
+            users.append(dumps.VolumeUser(spec, find_mounts(spec, volume, matcher)))
+        if service.name not in dumping:
+            continue
+        task = dumping[service.name]
+        spec = (task and spec_of(view, service.id, task.revision)) or service.spec
+        if spec.backup is not None and spec.backup.dump:
+            retained = dict(task.volumes) if task else retained_targets(spec, view.all(Volume))
+            mounts = find_mounts(spec, volume, matcher)
+            users.append(dumps.VolumeUser(spec, mounts, dumps.list_dump_mounts(spec, retained)))
+    return users
+
+
+def _list_specs(view: View, service: Service) -> Iterator[ServiceSpec]:
+    """Yield a service's latest spec, and then the specs of its outdated tasks."""
+    yield service.spec
+    numbers = {task.revision for task in view.tasks_of_service(service.id) if not task.is_terminal}
+    for number in sorted(numbers - {service.task_revision}, reverse=True):
+        if (spec := spec_of(view, service.id, number)) is not None:
+            yield spec
 
 
 def _rank(use: _Use) -> tuple[bool, ...]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core import catalog
 from skep.manager.operations.backups.core.queue import is_running
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import why_unavailable
+from skep.manager.orchestration.volumes.divergence import diverged_reason
 
 
 def list_health(view: View, now_ns: int) -> list[BackupHealth]:
@@ -39,7 +42,16 @@ def _assess(
     is_overdue = not is_paused and 0 < series.overdue_at_ns <= now_ns
     is_corrupt = series.corrupt_at_ns > good_at_ns
     is_corrupt &= series.policy is not None or any(row.is_corrupt for row in backups)
+    is_active, volume = series.policy is not None, view.get(Volume, series.volume_id)
+    is_lost = is_active and series.is_lost
+    node_id = series.node_id if is_active else None
+    divergence = diverged_reason(view, volume, node_id) if volume and node_id else ""
+    latest = next((row for row in backups if row.taken_at_ns == good_at_ns), None)
+    anomaly = catalog.describe_anomaly(view, latest) if latest and is_active else ""
     problems = (
+        f"the volume was lost; see 'skep service recover {series.service}'" if is_lost else "",
+        divergence,
+        anomaly and f"the latest backup is suspect: {anomaly}",
         "the repository has missing or corrupt data" if is_corrupt else "",
         failure,
         unavailable and f"the latest backup is {unavailable}",
@@ -58,5 +70,8 @@ def _assess(
         is_failed=bool(failure),
         is_overdue=is_overdue,
         is_corrupt=is_corrupt,
+        is_lost=is_lost,
+        is_diverged=bool(divergence),
+        anomaly=anomaly,
         reason="; ".join(dict.fromkeys(filter(None, problems))),
     )

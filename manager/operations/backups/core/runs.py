@@ -20,7 +20,7 @@ from skep.domain.spec.backups import NODES_DESTINATION
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core import catalog, queue
+from skep.manager.operations.backups.core import anomalies, catalog, queue
 from skep.manager.operations.backups.core.destinations import get_destination
 from skep.manager.operations.backups.core.series import find_copy
 from skep.manager.operations.backups.core.settings import get_settings
@@ -152,15 +152,17 @@ def record_backup(tx: Transaction, backup: Backup) -> None:
     if tx.get(Backup, backup.id) is not None:
         return
     latest = catalog.find_latest_good(tx, backup.series_id)
-    if not backup.size_bytes and backup.kind is BackupKind.DUMP:
+    is_empty_dump = not backup.size_bytes and backup.kind is BackupKind.DUMP
+    if is_empty_dump or not all(dump.size_bytes for dump in backup.dumps):
         raise BackupFailed("the dump is empty")
     if not backup.size_bytes and latest is not None and latest.size_bytes:
         raise BackupFailed(
             "the volume has no data, but its previous backup does; restore it, or write a "
             "non-empty file to the volume if this is intended"
         )
-    tx.create(backup)
-    tx.update(replace(catalog.get_series(tx, backup.series_id), overdue_at_ns=0))
+    tx.create(anomalies.assess(tx, backup))
+    series = catalog.get_series(tx, backup.series_id)
+    tx.update(replace(series, overdue_at_ns=0, is_copy_succeeded=False))
     catalog.expire(tx, backup.series_id)
     cluster = tx.get(BackupSeries, CLUSTER_SERIES)
     if backup.series_id != CLUSTER_SERIES and cluster and cluster.policy:

@@ -102,6 +102,9 @@ def sync_cluster(tx: Transaction) -> None:
 def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSeries:
     if series.volume and not copy.is_lost and _has_lost_data(tx, series, copy):
         catalog.pin_latest(tx, series.id)
+        series = replace(series, is_copy_succeeded=False)
+    elif copy.volume.is_moved and series.node_id and copy.node_id not in (None, series.node_id):
+        series = replace(series, is_copy_succeeded=True)
     store_id = None if series.repository is None else series.repository.node_id
     if store_id is not None and store_id == copy.node_id != series.node_id:
         # The volume has moved to the node that stores its backups, which no longer protect it.
@@ -124,6 +127,10 @@ def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSe
 
 def _has_lost_data(view: View, series: BackupSeries, copy: VolumeCopy) -> bool:
     """Return whether a copy may have started empty since the series last saw it."""
+    record = copy.volume.copy_on(copy.node_id) if series.is_lost and copy.node_id else None
+    latest = record and catalog.find_latest_good(view, series.id)
+    if record and latest and record.id and record.id == latest.copy_id:
+        return False  # The same copy is back, for example because its disk was mounted late.
     if series.is_lost or series.volume_id != copy.volume.id:
         return True
     if series.node_id is None or series.node_id == copy.node_id:

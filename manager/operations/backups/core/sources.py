@@ -6,7 +6,7 @@ a deployer could run commands in an outdated task that still has admin-granted p
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from skep.domain.base import NodeId, lookup, replace
@@ -21,7 +21,13 @@ from skep.domain.spec.storage import BACKUP_LABEL
 from skep.domain.volumes import can_use
 from skep.explain.operations import describe_wait
 from skep.manager.database.store.core.tables import View
-from skep.manager.operations.backups.core.coverage import VolumeCopy, find_tasks
+from skep.manager.operations.backups.core import dumps
+from skep.manager.operations.backups.core.coverage import (
+    VolumeCopy,
+    find_tasks,
+    is_scaled_down,
+    list_users,
+)
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.volumes.copies import expect_copy
@@ -68,10 +74,64 @@ def find_running(view: View, copy: VolumeCopy) -> dict[str, RunningTask]:
     return running
 
 
+def find_layout(view: View, copy: VolumeCopy) -> dumps.Layout:
+    """Return how a copy would be saved now, given the mounts that its tasks have.
+
+    The files of a service that is meant to have no task are saved in place of its dump.
+    """
+    running, stack = find_running(view, copy), stack_name(view, copy.service)
+    dumping: dict[str, Task | None] = {name: entry.task for name, entry in running.items()}
+    for user in list_users(view, copy.volume, copy.node_id, {}):
+        service = view.named(Service, user.spec.name)
+        if service is None or stack_name(view, service) != stack:
+            continue
+        is_main = service.id == copy.service.id
+        is_idle = is_scaled_down(view, service, copy.slots) or (service.is_sleeping and not is_main)
+        if not is_idle or (is_main and copy.exclusion):
+            dumping.setdefault(service.name, None)
+    is_files_only = copy.spec.stop or copy.spec.is_disabled
+    return dumps.divide(
+        list_users(view, copy.volume, copy.node_id, {} if is_files_only else dumping)
+    )
+
+
+class PlannedDump(NamedTuple):
+    """A dump that stands for `path` in a volume, and the job that saves it."""
+
+    service: str
+    path: str
+    node_id: NodeId
+    job: BackupJob
+
+
+def plan_dumps(view: View, copy: VolumeCopy, job: BackupJob) -> list[PlannedDump]:
+    """Return the dumps of a copy, ending with its own service's. Raises NotReady.
+
+    Their jobs are derived from `job`.
+    """
+    running, planned = find_running(view, copy), []
+    job = replace(job, emptied_paths=(), kept_paths=())
+    for name, path in find_layout(view, copy).dumps.items():
+        if (task := running.get(name)) is None or task.revision.spec.backup is None:
+            message = f"{name} has no running task for the dump command"
+            raise NotReady(message, WaitReason.TASK_HEALTH, name)
+        dump = replace(
+            job,
+            action=BackupAction.SAVE_DUMP,
+            task_id=task.task.id,
+            command=task.revision.spec.backup.dump,
+            is_confined=task.revision.is_confined,
+        )
+        planned.append(PlannedDump(name, path, task.node_id, dump))
+    return sorted(planned, key=lambda dump: dump.service == copy.service.name)
+
+
 def plan_job(
     view: View, copy: VolumeCopy, now_ns: int, is_connected: Callable[[NodeId], bool]
 ) -> tuple[NodeId, BackupJob]:
     """Return the node that saves a copy, and its job without a repository or operation ID.
+
+    The job saves the files, unless one dump stands for all of them.
 
     Raises:
         BackupFailed: The copy cannot be saved. `NotReady` means that it may be soon.
@@ -98,13 +158,16 @@ def plan_job(
         raise NotReady(f"node {node.name} is not connected", WaitReason.NODE, node.name)
     if reason := incomplete_reason(volume, node.id) or why_cannot_back_up(node, needs_restic=False):
         raise BackupFailed(reason)
-    if copy.spec.dump:
-        job = _as_dump(job, copy, running)
+    job = replace(job, copy=expect_copy(volume, node.id, job.engine))
+    layout, planned = find_layout(view, copy), plan_dumps(view, copy, job)
+    if service.name in layout.dumps:
         _check_awake(view, copy, now_ns)
-    elif reason := diverged_reason(view, volume, node.id):
+    if not planned and (reason := diverged_reason(view, volume, node.id)):
         raise BackupFailed(reason)
     check_stop(view, copy, now_ns)
-    return node.id, replace(job, copy=expect_copy(volume, node.id, job.engine))
+    if layout.is_dump_only:
+        return planned[0].node_id, planned[0].job
+    return node.id, replace(job, emptied_paths=layout.emptied_paths, kept_paths=layout.kept_paths)
 
 
 def check_stop(view: View, copy: VolumeCopy, now_ns: int) -> None:
@@ -134,20 +197,6 @@ def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> N
         if is_usable and node.is_responsive and not why_cannot_back_up(node):
             return node
     raise NotReady("no ready node has restic and can mount the volume", WaitReason.PLACEMENT)
-
-
-def _as_dump(job: BackupJob, copy: VolumeCopy, running: RunningTask | None) -> BackupJob:
-    spec = None if running is None else running.revision.spec.backup
-    if running is None or spec is None or not spec.dump:
-        message = f"{copy.service.name} has no running task for the dump command"
-        raise NotReady(message, WaitReason.TASK_HEALTH, copy.service.name)
-    return replace(
-        job,
-        action=BackupAction.SAVE_DUMP,
-        task_id=running.task.id,
-        command=spec.dump,
-        is_confined=running.revision.is_confined,
-    )
 
 
 def _check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
@@ -190,9 +239,22 @@ def _list_foreign_tasks(view: View, copy: VolumeCopy) -> list[Task]:
     ]
 
 
-def has_writer(view: View, copy: VolumeCopy, since_ns: int) -> bool:
-    """Return whether a task can write to a copy now, or has been created on it since `since_ns`."""
+def has_writer(
+    view: View, copy: VolumeCopy, since_ns: int, dumped: Collection[PlannedDump] = ()
+) -> bool:
+    """Return whether a task can write to a copy now, or has been created on it since `since_ns`.
+
+    Writes to the paths that the dumps stand for do not count.
+    """
+    paths = {dump.service: dump.path for dump in dumped}
+    ignored = set(paths) - {
+        user.spec.name
+        for user in (list_users(view, copy.volume, copy.node_id, {}) if paths else ())
+        for mount in user.mounts
+        if not mount.is_read_only and dumps.get_path(mount) != paths.get(user.spec.name)
+    }
     return any(
         can_write and (not task.is_terminal or task.created_at_ns >= since_ns)
         for task, can_write in find_tasks(view, copy)
+        if task.service_name not in ignored
     )

@@ -24,6 +24,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, create
 from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core.mounts import check_replaceable
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.workloads.resources.core import holds
 
@@ -100,8 +101,9 @@ def start_on(step: Step[Restore], node_id: NodeId, wait: OperationWait | None) -
 def check_runs(step: Step[Restore]) -> None:
     """Raise CallError if a run that a placed restore needs could not be created now."""
     for part in step.state.parts:
-        if runs.needs_run(step.state, part):
-            runs.start_run(step.within(Transaction(step.tx, step.tx.now_ns)), part)
+        check_replaceable(step.tx, step.state, part)
+        for index in range(len(part.dumps) or runs.needs_run(step.state, part)):
+            runs.start_run(step.within(Transaction(step.tx, step.tx.now_ns)), part, index)
 
 
 def drop_claims(step: Step[Restore]) -> None:

@@ -11,7 +11,7 @@ from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core.catalog import record_restore
+from skep.manager.operations.backups.core.catalog import record_restore, record_succession
 from skep.manager.operations.core.step import TEXT_LIMIT, Step
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.admission import drop_claims
@@ -117,6 +117,8 @@ def activate(step: Step[Restore]) -> None:
         backup = tx.get(Backup, part.backup_id)
         if backup is not None and restore.target is not RestoreTarget.EXISTING:
             record_restore(tx, backup, volume, restore.node_id)
+        elif backup is not None:
+            record_succession(tx, backup, volume)
     holds.release(tx, step.id)
 
 
@@ -196,6 +198,8 @@ def _describe_data(step: Step[Restore]) -> str:
     """Return what the outcome of a restore does not say about its data, or ""."""
     restore, part = step.state, step.state.parts[0]
     if not step.operation.error:
+        if suspect := next((part for part in restore.parts if part.anomaly), None):
+            return f"{suspect.source} of {suspect.replaces} is suspect: {suspect.anomaly}"
         if restore.target is RestoreTarget.SCRATCH and not restore.check:
             return "the content was not checked; use --check or set x-backup.verify"
         if any(part.is_possibly_inconsistent for part in restore.parts):

@@ -15,6 +15,7 @@ from skep.explain.copies import describe_lost
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.catalog import describe_anomaly
 from skep.manager.operations.core.step import NewId
 from skep.manager.operations.restores.core.lost import (
     StrandedCopy,
@@ -47,6 +48,11 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
     notes = [describe_lost(c.volume.name, lost) for c in group if (lost := c.reported_loss)]
+    notes += [
+        f"the latest backup of {name} is suspect: {anomaly}; select that with --backup"
+        for name, rows in usable.items()
+        if rows and rows[0].last_good_id and (anomaly := describe_anomaly(view, rows[0]))
+    ]
     notes += [note for copy in group for note in _describe_old_copies(view, copy)]
     notes += [f"backup {id_} cannot be used: {why}" for id_, why in reasons.items() if why]
     old_files, can_use_old_files = _describe_old_files(view, group[0])
@@ -199,4 +205,6 @@ def _describe_loss(backups: Sequence[Backup], empty: Sequence[str]) -> str:
         loss += f", and all data in {', '.join(empty)}"
     if any(backup.is_possibly_inconsistent for backup in backups):
         loss += " (possibly inconsistent)"
+    if any(backup.anomaly for backup in backups):
+        loss += " (suspect)"
     return loss

@@ -6,24 +6,24 @@ can therefore reach a database while its dump is loading, and a crash is never h
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
-from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
-from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.restores import Restore, RestorePart
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, Placement, Resources, RunSpec, TaskSpec
-from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import normalize_path
-from skep.domain.volumes import slot_name_of
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.dumps import get_path
 from skep.manager.operations.core.step import Step
-from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.operations.restores.core.mounts import (
+    check_dump_mount,
+    find_service,
+    select_mounts,
+)
 from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.checks import mark_removed
@@ -67,9 +67,9 @@ def needs_run(restore: Restore, part: RestorePart) -> bool:
     return part.is_dump or bool(restore.check)
 
 
-def get_load_command(view: View, part: RestorePart) -> str:
+def _get_load_command(service: Service, part: RestorePart) -> str:
     """Return the command that loads a part's dump. Raises CallError if there is none."""
-    spec = _get_service(view, part).spec
+    spec = service.spec
     if spec.backup is None or not spec.backup.restore:
         raise failed_precondition(
             f"{part.source} is a dump, but service {spec.name} has no command that loads "
@@ -78,38 +78,33 @@ def get_load_command(view: View, part: RestorePart) -> str:
     return (WAIT_FOR_SERVER if spec.task.engine == DOCKER else "") + spec.backup.restore
 
 
-def _get_service(view: View, part: RestorePart) -> Service:
-    service = view.named(Service, part.service)
-    if service is None:
-        raise failed_precondition(
-            f"service {part.service} is needed to {'load' if part.is_dump else 'check'} "
-            f"{part.source}, but no longer exists; deploy it first"
-        )
-    return service
-
-
-def start_run(step: Step[Restore], part: RestorePart) -> None:
-    """Create a part's run on behalf of the restore's author.
+def start_run(step: Step[Restore], part: RestorePart, dump_index: int = 0) -> None:
+    """Create a run for a part, or for one of its dumps, on behalf of the restore's author.
 
     Raises:
         CallError: The service cannot load the part, or the author's permissions or quota do not
             allow the run. Nothing is written.
     """
     tx, restore = step.tx, step.state
-    parent = _get_service(tx, part)
-    command = get_load_command(tx, part) if part.is_dump else ""
+    parent = find_service(tx, part, dump_index)
+    command = _get_load_command(parent, part) if part.is_dump else ""
     attempt = Transaction(tx, tx.now_ns)
     user = permissions.limited_user(tx, act_for(attempt, step.operation.author))
     request = StartOneOffRequest(request_id="", ref=parent.id, spec=OneOffSpec(entrypoint=_IDLE))
     run = create_run(attempt, request, step.new_id)
-    task = replace(run.task, slot=part.slot or run.task.slot, pinned_node_id=None)
+    slot = part.slot if parent.name == part.service else 0
+    task = replace(run.task, slot=slot or run.task.slot, pinned_node_id=None)
     isolated = _isolate(parent.spec.task.run, run.service.spec.task, restore, part)
-    mounts = tuple(_select_mounts(tx, restore, part, task, isolated.run))
+    mounts = tuple(select_mounts(tx, restore, part, parent, (task, isolated.run)))
     if not any(mount.source == part.volume for mount in mounts):
         raise failed_precondition(
             f"service {parent.name} no longer mounts volume {part.replaces}, so it cannot load or "
             "check its backups"
         )
+    if part.is_dump:
+        path = part.dumps[dump_index].path if part.dumps else None
+        own = (m for m in mounts if m.source == part.volume and path in (None, get_path(m)))
+        check_dump_mount(tx, parent, part, {normalize_path(mount.target) for mount in own})
     isolated = replace(isolated, run=replace(isolated.run, mounts=mounts))
     spec = replace(run.service.spec, task=isolated)
     one_off = replace(run.one_off, restore_id=step.id)
@@ -121,6 +116,7 @@ def start_run(step: Step[Restore], part: RestorePart) -> None:
     tx.caller = attempt.caller
     tx.merge(attempt)
     step.update(run_id=run.service.id, load_command=command, is_load_started=False)
+    step.update(dump_index=dump_index)
 
 
 def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestorePart) -> TaskSpec:
@@ -132,41 +128,6 @@ def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestoreP
         run = replace(run, container=replace(run.container, network_mode="none", mac_address=""))
     placement = Placement(constraints=(f"node.id=={restore.node_id}",))
     return replace(task, run=run, networks=(), placement=placement, reservations=Resources())
-
-
-def _select_mounts(
-    view: View, restore: Restore, part: RestorePart, task: Task, run: RunSpec
-) -> Iterator[Mount]:
-    """Yield a run's mounts. Storage that it must not touch becomes an anonymous volume."""
-    parent, node = _get_service(view, part), view.get(Node, restore.node_id or "")
-    is_real = restore.target in (RestoreTarget.EXISTING, RestoreTarget.LOST)
-    restored = {other.volume for other in restore.parts}
-    for mount in run.mounts:
-        if mount.kind not in (MountKind.VOLUME, MountKind.BIND) or not mount.source:
-            yield mount
-            continue
-        name = slot_name_of(mount, parent.spec, task, stack_name(view, parent), node)
-        is_bind = mount.kind is MountKind.BIND
-        if name == part.replaces:
-            if not is_real:
-                driver = find(view, Volume, part.volume).driver
-                mount = replace(mount, driver=driver, driver_options=())
-            yield replace(mount, source=part.volume)
-        elif (is_bind and mount.is_read_only and part.is_dump) or (
-            is_real and (name in restored or _is_on_node(view, name, restore))
-        ):
-            yield mount
-        elif parent.spec.task.engine == DOCKER and not mount.is_read_only:
-            may_be_file = is_bind or (mount.project and mount.project.is_file)
-            if not may_be_file:
-                yield Mount(kind=MountKind.VOLUME, target=mount.target)
-
-
-def _is_on_node(view: View, name: str, restore: Restore) -> bool:
-    volume = view.named(Volume, normalize_path(name) if name.startswith("/") else name)
-    if volume is None or volume.lost or volume.lock is not None:
-        return False
-    return not volume.locations or any(at.node_id == restore.node_id for at in volume.locations)
 
 
 def get_task(view: View, restore: Restore) -> Task | None:

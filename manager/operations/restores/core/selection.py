@@ -12,6 +12,7 @@ from skep.domain.spec.service import DOCKER
 from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.catalog import describe_anomaly
 from skep.manager.operations.backups.core.stores import why_unavailable
 from skep.manager.workloads.resources.core.find import find
 
@@ -104,7 +105,9 @@ def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]
         volume_id=volume.id,
         backup_id=backup.id,
         taken_at_ns=backup.taken_at_ns,
-        is_dump=backup.kind is BackupKind.DUMP,
+        is_dump=backup.kind in (BackupKind.DUMP, BackupKind.MIXED),
+        dumps=backup.dumps,
+        anomaly=describe_anomaly(view, backup),
         is_possibly_inconsistent=backup.is_possibly_inconsistent,
         engine=service.spec.task.engine if service else next(engines, _default_engine(view)),
         service=name,

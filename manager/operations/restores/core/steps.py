@@ -136,7 +136,7 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
     elif step.phase in _FILE_PHASES:
         step.update(part_index=restore.part_index + 1)
         _wait(step, None)
-    elif step.phase is OperationPhase.LOADING and restore.check:
+    elif step.phase is OperationPhase.LOADING and restore.check and not _has_dumps_left(restore):
         enter(step, OperationPhase.CHECKING, restore.part_index)
     else:
         enter(step, OperationPhase.FLUSHING, restore.part_index)
@@ -175,6 +175,15 @@ def _await_job(step: Step[Restore]) -> None:
 
 def _has_parts_left(restore: Restore) -> bool:
     return any(part.has_data for part in restore.parts[restore.part_index :])
+
+
+def _has_dumps_left(restore: Restore) -> bool:
+    return restore.dump_index + 1 < len(restore.parts[restore.part_index].dumps)
+
+
+def _name_loader(restore: Restore) -> str:
+    part = restore.parts[restore.part_index]
+    return part.dumps[restore.dump_index].service if _has_dumps_left(restore) else part.service
 
 
 def _is_overdue(step: Step[Restore]) -> bool:
@@ -288,7 +297,7 @@ def _watch_run(step: Step[Restore]) -> None:
     restore = step.state
     task, run = runs.get_task(step.tx, restore), step.tx.get(Service, restore.run_id)
     part = restore.parts[restore.part_index]
-    subject = f"the temporary task of {part.service}"
+    subject = f"the temporary task of {_name_loader(restore)}"
     if task is None or run is None or run.one_off is None:
         raise failed_precondition(f"{subject} was removed")
     if task.is_terminal or not task.is_wanted:
@@ -307,7 +316,7 @@ def _watch_run(step: Step[Restore]) -> None:
 
 def _await_flush(step: Step[Restore]) -> None:
     tx, restore = step.tx, step.state
-    task, name = runs.get_task(tx, restore), restore.parts[restore.part_index].service
+    task, name = runs.get_task(tx, restore), _name_loader(restore)
     if not runs.stop_run(tx, restore):
         if _is_overdue(step) and is_node_down(tx, restore):
             raise failed_precondition("the node is down")
@@ -325,7 +334,11 @@ def _await_flush(step: Step[Restore]) -> None:
             "incomplete; check its stop_signal and stop_grace_period"
         )
     runs.remove_run(tx, restore)
-    _start_next_run(step, restore.part_index + 1)
+    if _has_dumps_left(restore):
+        runs.start_run(step, restore.parts[restore.part_index], restore.dump_index + 1)
+        enter(step, OperationPhase.PREPARING, restore.part_index)
+    else:
+        _start_next_run(step, restore.part_index + 1)
 
 
 def _await_start(step: Step[Restore]) -> None:

@@ -13,6 +13,7 @@ import logging
 import os
 import stat
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
@@ -21,6 +22,7 @@ from skep.domain.spec.storage import LOCAL
 from skep.domain.storage import normalize_path
 from skep.errors import Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.preflight import PROGRAM
 from skep.worker.engine.docker.core.anonymous import generated_volumes
@@ -92,6 +94,9 @@ class Populator:
             return True
         volume = await self._ensure_volume(mount)
         name, subpath = volume["Name"], _options(mount).get("Subpath", "")
+        data = volume.get("Mountpoint")
+        if data and await self._work.in_thread(trees.is_restored, Path(data), subpath):
+            return True
         source = await self._work.in_thread(_locate, volume) if self._filler else None
         if self._filler is None or source is None:
             if _is_plain(volume) and not await self._is_used(name):

@@ -12,16 +12,19 @@ import hashlib
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from skep.domain.bundles import Entry
+from skep.runtime.beneath import open_beneath
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 
 # All are next to a volume's data directory, so tasks cannot reach them, and the engine deletes
 # them with the volume.
 _STAGING, _MARKER, _CREATED = "skep-seeding", "skep-seeded", "skep-created"
+_RESTORED = "skep-restored"
+_DATA = "_data"
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -50,6 +53,39 @@ def is_seeded(data: Path) -> bool:
     return data.with_name(_MARKER).exists()
 
 
+def record_restored(data: Path, subpaths: Iterable[str]) -> None:
+    """Record which subpaths a restore has left empty or missing, so that nothing fills them.
+
+    This replaces the previous record. It has no effect on a volume that is not the engine's.
+    """
+    if data.name != _DATA or not data.parent.is_dir():
+        return
+    marker = data.with_name(_RESTORED)
+    if lines := "".join(f"{_hash(path)}\n" for path in subpaths if _is_empty(data, path)):
+        marker.write_text(lines)
+        for path in (marker, data.parent):
+            with _open(path) as fd:
+                os.fsync(fd)
+    else:
+        marker.unlink(missing_ok=True)
+
+
+def is_restored(data: Path, subpath: str) -> bool:
+    """Return whether a restore has left a subpath, or "" for the whole volume, empty on purpose."""
+    try:
+        return _hash(os.path.normpath(f"/{subpath}")[1:]) in data.with_name(_RESTORED).read_text()
+    except (FileNotFoundError, PermissionError):
+        return False
+
+
+def _is_empty(data: Path, subpath: str) -> bool:
+    try:
+        with open_beneath(data, subpath) as directory, os.scandir(directory) as entries:
+            return next(entries, None) is None
+    except (FileNotFoundError, NotADirectoryError) as error:
+        return isinstance(error, FileNotFoundError)
+
+
 def seed(data: Path, entries: Sequence[Entry]) -> None:
     """Give a volume its initial content, unless it has been seeded or holds files.
 
@@ -66,7 +102,7 @@ def seed(data: Path, entries: Sequence[Entry]) -> None:
         shutil.rmtree(staging, ignore_errors=True)
         offset = 0
         try:
-            if entries and not os.listdir(data):
+            if entries and not os.listdir(data) and not is_restored(data, ""):
                 owner = data.stat()
                 offset = owner.st_uid
                 _write_durably(staging, entries, (owner.st_uid, owner.st_gid))
@@ -96,7 +132,7 @@ def seed_subpath(data: Path, subpath: str, list_entries: Callable[[], Sequence[E
         if parent:
             record_created(data, parent)
         with open_subpath(data, parent) as directory, _open(Path(directory)) as directory_fd:
-            if not os.path.lexists(os.path.join(directory, name)):
+            if not (os.path.lexists(os.path.join(directory, name)) or is_restored(data, subpath)):
                 offset = _read_offset(data)
                 shutil.rmtree(staging, ignore_errors=True)
                 staging.mkdir(mode=0o700)

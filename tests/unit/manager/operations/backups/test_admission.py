@@ -135,3 +135,13 @@ def test_policy_changes_keep_the_key_and_unspecified_fields() -> None:
     store.transact(remove_policy)
     settings = get_settings(store.tables)
     assert (settings.policy, settings.recovery_key) == (None, key)
+
+
+def test_dump_must_stand_for_one_mount() -> None:
+    subpath = replace(DATA, target="/pg", subpath="pg")
+    for other in (subpath, BIND):
+        with pytest.raises(CallError, match="select one"):
+            make_store().deploy(database(DATA, other, dump="a", restore="b"))
+        make_store().deploy(database(DATA, other, dump="a", restore="b", volumes=("/data",)))
+    services = database(DATA, dump="a", restore="b"), spec("shop_web", mounts=(DATA,))
+    assert "shop_web writes to the same directory" in make_store().deploy(*services).backup_notes[0]

@@ -1,0 +1,134 @@
+"""Decides which parts of a volume are saved as dumps, and which as files.
+
+A dump stands for exactly one mount of one service. Everything else in the volume is saved as files,
+including whatever is mounted from below a dump's directory. If it is not certain which files a dump
+stands for, it stands for none.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.storage import named_targets, normalize_path, writable_storage_of
+
+
+class VolumeUser(NamedTuple):
+    """A revision of a service, with its mounts of one volume."""
+
+    spec: ServiceSpec
+    mounts: Sequence[Mount]
+    dump_mounts: Sequence[Mount] = ()
+    """The result of `list_dump_mounts`, if the dump of this revision is to be used."""
+
+
+class Layout(NamedTuple):
+    """How a volume is saved. Paths are relative to the volume, and "" is its root."""
+
+    dumps: dict[str, str]
+    """The path that each dump stands for, by the name of its service."""
+    emptied_paths: tuple[str, ...] = ()
+    """See `BackupJob.emptied_paths`."""
+    kept_paths: tuple[str, ...] = ()
+    problem: str = ""
+    """Why a dump is not used, and how to fix that."""
+
+    @property
+    def is_dump_only(self) -> bool:
+        """Whether one dump stands for all files."""
+        return self.emptied_paths == ("",) and not self.kept_paths
+
+
+def get_path(mount: Mount) -> str:
+    """Return the normalized path of a mount within its volume."""
+    return normalize_path(mount.subpath)[1:]
+
+
+def list_dump_mounts(spec: ServiceSpec, retained: Iterable[str] = ()) -> list[Mount]:
+    """Return the distinct mounts that a service's dump may stand for.
+
+    `retained` has the targets of its retained anonymous volumes, which its image may declare.
+    """
+    if spec.backup is None or not spec.backup.dump:
+        return []
+    mounts = [item.mount for item in writable_storage_of(spec) if not item.is_behind_volume]
+    anonymous = sorted(set(retained) - named_targets(spec))
+    mounts += (Mount(kind=MountKind.VOLUME, target=target) for target in anonymous)
+    targets = set(map(normalize_path, spec.backup.volumes))
+    distinct = {
+        (mount.source or normalize_path(mount.target), get_path(mount)): mount
+        for mount in mounts
+        if (normalize_path(mount.target) in targets if targets else not _is_implied(mount))
+    }
+    return list(distinct.values())
+
+
+def describe_ambiguity(mounts: Sequence[Mount]) -> str:
+    """Return the error for a dump that may stand for several mounts."""
+    targets = ", ".join(mount.target[:100] for mount in mounts[:5])
+    return (
+        f"a dump stands for one mount, but there are several ({targets}); select one with "
+        "x-backup.volumes"
+    )
+
+
+def find_other_writer(users: Iterable[VolumeUser], service: str, path: str) -> str:
+    """Return the name of another service that stores files at exactly this path, or ""."""
+    names = (
+        user.spec.name
+        for user in users
+        if user.spec.name != service and not (user.spec.backup and user.spec.backup.is_disabled)
+        for mount in user.mounts
+        # An implied mount is part of an ancestor's mount, like a directory of a merged volume.
+        if get_path(mount) == path and not (mount.is_read_only or _is_implied(mount))
+    )
+    return min(names, default="")
+
+
+def divide(users: Sequence[VolumeUser]) -> Layout:
+    """Return the layout of a volume, given every revision that mounts it."""
+    dumps, problems = {}, []
+    for user in users:
+        name, targets = user.spec.name, {normalize_path(mount.target) for mount in user.mounts}
+        own = [mount for mount in user.dump_mounts if normalize_path(mount.target) in targets]
+        if not own:
+            continue
+        problem = ""
+        if len(user.dump_mounts) > 1:
+            problem = describe_ambiguity(user.dump_mounts)
+        elif other := find_other_writer(users, name, get_path(own[0])):
+            problem = (
+                f"{other} writes to the same directory; mount it read-only there, or set "
+                f"'x-backup: false' on {other} if it stores no other files in it"
+            )
+        if problem:
+            problems.append(f"files are saved instead of the dump of {name}, because {problem}")
+        else:
+            dumps[name] = get_path(own[0])
+    mounted = {get_path(mount) for user in users for mount in user.mounts}
+    emptied, kept = set(dumps.values()), set[str]()
+    for path in mounted:
+        chain = _climb(path, mounted.__contains__)
+        if chain[-1] in dumps.values():
+            kept.update(chain[:-1])
+            emptied.update(chain[1:])
+    return Layout(dumps, _sort(emptied), _sort(kept), "; ".join(problems))
+
+
+def _climb(path: str, is_end: Callable[[str], bool]) -> list[str]:
+    """Return a path and its ancestors, up to the first ancestor that `is_end` accepts."""
+    chain = [path]
+    while chain[-1] and not (len(chain) > 1 and is_end(chain[-1])):
+        chain.append(posixpath.dirname(chain[-1]))
+    return chain
+
+
+def _sort(paths: Collection[str]) -> tuple[str, ...]:
+    return tuple(sorted(paths))
+
+
+def _is_implied(mount: Mount) -> bool:
+    return mount.project is not None and mount.project.is_implied

@@ -1,0 +1,93 @@
+"""What the restore of a dump may write to, with scripted nodes."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
+from skep.domain.rows.backups import Backup, BackupKind, SavedDump
+from skep.domain.rows.objects import Service
+from skep.manager.operations.restores import jobs
+from tests.support.inprocess.shell import Shell
+from tests.unit.cli.test_backup_restore import STACK, fail, kill_database_node, nodes, succeed  # noqa: F401 - a fixture
+
+MIXED = """\
+services:
+  %s:
+    image: db
+    x-engine: docker
+    volumes:
+      - {type: volume, source: data, target: /data, volume: {subpath: pg}}
+      - "logs:/logs"
+      - "conf:/conf:ro"
+    x-backup: {dump: save, restore: load pg, volumes: [/data]}
+  cache:
+    image: cache
+    x-engine: docker
+    volumes: [{type: volume, source: data, target: /data, volume: {subpath: cache}}]
+    x-backup: {dump: save, restore: load cache}
+volumes: {data: , logs: , conf: }
+"""
+DUMPS = (
+    SavedDump(service="shop_cache", path="cache", snapshot_id="1" * 64),
+    SavedDump(service="shop_db", path="pg", snapshot_id="2" * 64),
+)
+
+
+def make_mixed(shell: Shell) -> None:
+    shell.cluster.put(shell.cluster.all(Backup)[-1], kind=BackupKind.MIXED, dumps=DUMPS)
+
+
+@pytest.mark.parametrize("name", ["db", "renamed"])
+def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, name: str) -> None:
+    succeed(shell, f"deploy shop --prune -c {shell.file(MIXED % name)}")
+    make_mixed(shell)
+    steps: list[object] = []
+
+    async def run_job(execs: object, node_id: str, job: BackupJob) -> BackupResult:
+        if job.action is BackupAction.STAGE:
+            steps.append((job.snapshot_id[0], job.emptied_paths))
+        if job.action is BackupAction.LOAD_DUMP:
+            (run,) = (s for s in shell.cluster.all(Service) if s.one_off and not s.is_removing)
+            mounts = [(m.source, m.is_read_only) for m in run.spec.task.run.mounts]
+            steps.append((job.snapshot_id[0], job.command.split()[-1], mounts))
+        return BackupResult()
+
+    with mock.patch.object(jobs, "run_job", run_job):
+        succeed(shell, "backup restore shop_data -y")
+    assert steps == [
+        ("0", ("cache", "pg")),
+        ("1", "cache", [("shop_data", False)]),
+        ("2", "pg", [("shop_data", False), ("", False), ("shop_conf", True)]),
+    ]
+
+
+def test_dump_is_rejected_if_no_service_mounts_its_path(shell: Shell) -> None:
+    make_mixed(shell)
+    assert "mounts 'cache' in volume shop_data" in fail(shell, "backup restore shop_data -y")
+
+
+def test_lone_dump_does_not_delete_files_that_were_added_since(shell: Shell) -> None:
+    succeed(shell, f"deploy shop --prune -c {shell.file(MIXED % 'db')}")
+    line = "backup restore shop_data -y --backup dump"
+    remedy = fail(shell, line).partition(", add ")[2].strip()
+    assert "restored shop_data-restored" in succeed(shell, f"{line} {remedy}")
+
+
+def test_dump_is_not_loaded_into_another_mount(shell: Shell) -> None:
+    line = "backup restore shop_data -y --backup dump"
+    succeed(shell, f"deploy shop -c {shell.file(STACK.replace('[/data]', '[/logs]'))}")
+    assert "may load backup dump into /logs" in fail(shell, line)
+    succeed(shell, f"deploy shop -c {shell.file(STACK)}")
+    succeed(shell, line)
+
+
+def test_suspect_backup_names_the_pinned_one(shell: Shell) -> None:
+    good, latest = shell.cluster.all(Backup)
+    shell.cluster.put(good, pinned_until_ns=2**62)
+    shell.cluster.put(latest, anomaly="it shrank", last_good_id=good.id)
+    assert "the last good backup, dump, is pinned" in fail(shell, "backup restore shop_data")
+    kill_database_node(shell)
+    assert "the last good backup, dump, is pinned" in fail(shell, "service recover shop_db")

@@ -1,0 +1,144 @@
+"""Backups that may have lost data pin the last good one, and are never reported as ok."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from skep.domain.base import NodeId, replace
+from skep.domain.messages.control import RemoveRequest
+from skep.domain.rows.backups import BackupSeries
+from skep.domain.rows.copies import CopyState, RecordedCopy
+from skep.domain.rows.objects import LostVolume
+from skep.explain.backup_status import describe_backup, describe_series
+from skep.manager.controllers.notifications.core.backups import observe_backups
+from skep.manager.controllers.notifications.core.conditions import State
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups import api
+from skep.manager.operations.backups.core import anomalies, catalog
+from tests.unit.manager.operations.backups.test_dumps import BOTH, DUMP, list_saved, part, web
+from tests.unit.manager.operations.backups.test_scheduler import (
+    Leader,
+    database,
+    volume,
+    with_leader,
+)
+
+LOST = volume(lost=(LostVolume(service_name="db", slot=1, node_name="n1"),))
+DIVERGED = (RecordedCopy(node_id=NodeId("n1"), engine="", id="a", state=CopyState.DIVERGED),)
+
+
+async def save(leader: Leader, *sizes: int) -> None:
+    for leader.backend.size_bytes in sizes:
+        await leader.back_up()
+
+
+def get_status(leader: Leader) -> str:
+    (series,) = leader.view.all(BackupSeries)
+    return describe_series(series, leader.health)
+
+
+def list_failing(leader: Leader) -> list[str]:
+    conditions = observe_backups(leader.view, leader.store.wall_ns)
+    return [row.title for row in conditions if row.state is State.FAILING]
+
+
+def list_sizes_after_a_month(leader: Leader) -> list[int]:
+    tx = Transaction(leader.view, leader.store.wall_ns + anomalies.PIN_NS)
+    catalog.expire(tx, series_id := leader.health.series_id)
+    return [row.size_bytes for row in catalog.list_backups(tx, series_id)]
+
+
+@with_leader
+async def test_repeated_bad_backups_do_not_move_the_pin(leader: Leader) -> None:
+    await save(leader, 10_000, 5000)
+    good = leader.backups[0]
+    await save(leader, 4000, 4000, 4000)
+    assert [row.size_bytes for row in leader.backups] == [10_000, 4000, 4000]
+    assert leader.backups[0] == good
+    assert "pinned until" in describe_backup(good)
+    assert (get_status(leader), list_failing(leader)) == (
+        "suspect",
+        ["Backup of data on n1 is suspect"],
+    )
+    assert good.id in leader.health.anomaly
+    assert list_sizes_after_a_month(leader) == [4000, 4000]
+    await save(leader, 9000)
+    assert (get_status(leader), list_failing(leader), leader.backups[0]) == ("ok", [], good)
+
+
+@with_leader
+async def test_second_loss_is_pinned_too_and_deleting_a_pin_accepts_it(leader: Leader) -> None:
+    await save(leader, 10_000, 4000, 100, 100, 100)
+    assert [row.size_bytes for row in leader.backups] == [10_000, 4000, 100, 100]
+    request = RemoveRequest(request_id="", ref=leader.backups[0].id)
+    await leader.store.update(lambda tx: api.remove_backup(tx, request))
+    assert get_status(leader) == "ok"
+
+
+@with_leader
+async def test_tiny_and_gradual_changes_pin_nothing(leader: Leader) -> None:
+    await save(leader, 1000, 1, 10_000, 5001, 3000)
+    assert (len(leader.backups), get_status(leader)) == (2, "ok")
+
+
+@with_leader
+async def test_pins_are_limited(leader: Leader) -> None:
+    with mock.patch.object(anomalies, "PINS_LIMIT", 2):
+        await save(leader, 10_001, 1, 10_002, 1, 10_003, 1, 1, 1)
+    assert [row.size_bytes for row in leader.backups] == [10_001, 10_003, 1, 1]
+
+
+@with_leader
+async def test_large_files_do_not_hide_a_shrunken_dump(leader: Leader) -> None:
+    await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
+    for leader.backend.dump_bytes["dump db"] in (10_000, 2000):
+        await save(leader, 1_000_000)
+    assert "the dump of pg shrank" in leader.health.anomaly
+
+
+@with_leader
+async def test_only_a_move_or_a_restore_explains_another_copy(leader: Leader) -> None:
+    async def save_copy(copy_id: str, count: int = 1) -> str:
+        leader.backend.copy_id = copy_id
+        await leader.back_up(count)
+        return get_status(leader)
+
+    assert await save_copy("a") == "ok"
+    await leader.put(moved := volume(("db", 1, "n2"), is_moved=True))
+    assert await save_copy("b") == "ok"
+    good = leader.backups[-1]
+    assert await save_copy("c", 3) == "suspect"
+    assert leader.backups[0].id == good.id
+    await leader.store.update(lambda tx: catalog.record_restore(tx, good, moved, NodeId("n2")))
+    assert await save_copy("d", 2) == "ok"
+
+
+@with_leader
+async def test_lost_volume_of_a_stopped_service_is_not_ok_and_keeps_its_pin(leader: Leader) -> None:
+    await leader.put(*database(DUMP))
+    await save(leader, 10_000, 100, 100)
+    row, _, task = database(DUMP)
+    await leader.put(replace(row, spec=replace(row.spec, replicas=0)), LOST, remove=(task,))
+    assert get_status(leader) == "lost"
+    assert list_sizes_after_a_month(leader) == [10_000, 100, 100]
+
+
+@with_leader
+async def test_diverged_copy_saves_only_dumps(leader: Leader) -> None:
+    await leader.put(replace(BOTH, copies=DIVERGED))
+    await leader.back_up()
+    assert (list_saved(leader), get_status(leader)) == ([], "diverged")
+    await leader.put(*database(DUMP))
+    await leader.back_up()
+    assert (list_saved(leader), get_status(leader)) == (["dump db"], "diverged")
+
+    await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
+    await leader.back_up()
+    files_id = leader.backups[-1].snapshot_id
+    await leader.put(replace(BOTH, copies=DIVERGED))
+    leader.backend.jobs.clear()
+    await leader.back_up(3)
+    assert list_saved(leader) == ["dump db"] * 3
+    assert leader.backups[-1].snapshot_id == files_id
+    assert files_id in leader.snapshots
+    assert "only its dumps are new" in leader.backups[-1].anomaly

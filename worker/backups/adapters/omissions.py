@@ -1,0 +1,66 @@
+"""Leaves the files that dumps stand for out of a backup, and out of its restore.
+
+Paths are relative to the volume, as in `BackupJob.emptied_paths`. Functions block, and raise
+OSError on failure.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from skep.domain.messages.backups import BackupJob
+from skep.errors import Rejected
+from skep.runtime.beneath import open_beneath
+
+
+def is_omitted(job: BackupJob, path: str) -> bool:
+    """Return whether an entry of a saved directory is left out, with everything below it."""
+    return path.rpartition("/")[0] in job.emptied_paths and path not in job.kept_paths
+
+
+def list_patterns(job: BackupJob, root: Path) -> list[str]:
+    """Return the equivalent of `is_omitted` as restic's exclude patterns for a volume at `root`.
+
+    The last matching pattern wins, so the patterns for a directory precede those below it.
+    """
+    patterns = []
+    for path in sorted({*job.emptied_paths, *job.kept_paths}):
+        literal = re.sub(r"[][\\*?]", r"\\\g<0>", str(root / path))
+        patterns += [f"!{literal}"] * (path in job.kept_paths)
+        patterns += [f"{literal}/*"] * (path in job.emptied_paths)
+    return patterns
+
+
+def reject_links(job: BackupJob, directory: str) -> None:
+    """Raise Rejected if a symbolic link hides which files a dump stands for."""
+    for path in filter(None, (*job.emptied_paths, *job.kept_paths)):
+        try:
+            with contextlib.suppress(FileNotFoundError), _open_parent(directory, path) as entry:
+                if os.path.islink(entry):
+                    raise NotADirectoryError
+        except NotADirectoryError:
+            raise Rejected(
+                f"cannot tell which files the dump stands for, because the mounted path {path!r} "
+                "contains a symbolic link; mount the link's target instead"
+            ) from None
+
+
+def truncate_files(job: BackupJob, directory: str) -> None:
+    """Empty each restored file that a dump stands for. The mount needs the file itself."""
+    for path in filter(None, job.emptied_paths):
+        with contextlib.suppress(FileNotFoundError), _open_parent(directory, path) as entry:
+            if stat.S_ISREG(os.lstat(entry).st_mode):
+                os.close(os.open(entry, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW | os.O_NONBLOCK))
+
+
+@contextlib.contextmanager
+def _open_parent(directory: str, path: str) -> Iterator[str]:
+    """Yield a name for `path` that follows no symbolic link in its ancestors."""
+    parent, _, name = path.rpartition("/")
+    with open_beneath(directory, parent) as opened:
+        yield f"{opened}/{name}"
