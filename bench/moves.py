@@ -41,7 +41,7 @@ def time_move(cluster: LocalCluster, db: StatefulService, names: list[str]) -> f
     *_, (_, stopped_at), (_, started_at) = db.read_log()
     filecmp.clear_cache()
     assert filecmp.cmpfiles(old, new, names, shallow=False)[0] == names
-    cluster.skep("volume", "rm", db.volume, "--old-copy", source, "--force")
+    cluster.skep("volume", "rm", db.volume, "--retained", source, "--force")
     return started_at - stopped_at
 
 

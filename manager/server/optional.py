@@ -9,7 +9,7 @@ from typing import Any
 from skep.domain.messages.execution import VolumeRequest
 from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.notifications import NotificationChannel
-from skep.domain.rows.objects import Cluster, Service
+from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.reconciler.loop import key_queue
@@ -46,6 +46,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
         defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
+        defer("retention", _create_reaper, {Volume: lambda volume: volume.retained_copies}),
     ]
 
 
@@ -95,6 +96,12 @@ def _create_operations(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.operations.actor import OperationController
 
     return OperationController(execs, keys, term)
+
+
+def _create_reaper(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.operations.restores.reaper import RetainedCopyReaper
+
+    return RetainedCopyReaper(execs, keys, term)
 
 
 def _create_scheduler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

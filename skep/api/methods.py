@@ -172,7 +172,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ScheduleOperation": Method(operations.ScheduleOperationRequest, objects.Cluster),
         "CancelOperation": Method(operations.CancelOperationRequest, operations.Operation),
         "MoveVolumes": Method(moves.MoveVolumesRequest, operations.ListOperationsResponse),
-        "RemoveOldCopy": Method(moves.RemoveOldCopyRequest, control.RemoveResponse),
+        "RemoveRetainedCopy": Method(files.RemoveRetainedCopyRequest, control.RemoveResponse),
         "PlanDrain": Method(moves.PlanDrainRequest, moves.PlanDrainResponse),
         "PlanReboot": Method(reboots.PlanRebootRequest, reboots.PlanRebootResponse),
         "RebootNodes": Method(reboots.RebootNodesRequest, operations.Operation),

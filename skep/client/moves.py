@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.client.calls import ResourceClient
-from skep.domain.messages.control import RemoveResponse
 from skep.domain.rows.moves import (
     MoveVolumesRequest,
     PlanDrainRequest,
     PlanDrainResponse,
-    RemoveOldCopyRequest,
 )
 from skep.domain.rows.operations import ListOperationsResponse, Operation
 
@@ -18,13 +16,14 @@ from skep.domain.rows.operations import ListOperationsResponse, Operation
 class Moves(ResourceClient):
     """Operations that move volumes between nodes."""
 
-    async def start(
+    async def start(  # noqa: PLR0913 - the options are keyword-only
         self,
         volume: str,
         node: str,
         *,
         source: str = "",
         overwrite: bool = False,
+        no_retain: bool = False,
         ignore_budget: bool = False,
     ) -> Operation:
         """Start moving a volume, along with its services and their other volumes.
@@ -36,6 +35,7 @@ class Moves(ResourceClient):
             node: The target node.
             source: The node with the copy to move, if several nodes have one.
             overwrite: Replace files that the target has under a volume's name, such as an old copy.
+            no_retain: Delete the replaced data instead of retaining it for three days.
             ignore_budget: Stop tasks even if that exceeds a disruption budget.
 
         Returns:
@@ -51,19 +51,26 @@ class Moves(ResourceClient):
             target=node,
             source=source,
             overwrite=overwrite,
+            no_retain=no_retain,
             ignore_budget=ignore_budget,
         )
         response = await self._caller.call("MoveVolumes", request, ListOperationsResponse)
         return response.operations[0]
 
     async def drain(
-        self, nodes: Sequence[str], *, overwrite: bool = False, ignore_budget: bool = False
+        self,
+        nodes: Sequence[str],
+        *,
+        overwrite: bool = False,
+        no_retain: bool = False,
+        ignore_budget: bool = False,
     ) -> tuple[Operation, ...]:
         """Start moving the volumes off some nodes. Each node is drained if all its moves complete.
 
         Args:
             nodes: Names or IDs of the nodes.
             overwrite: Also choose targets that have an old copy of a volume, and replace it.
+            no_retain: Delete the replaced data instead of retaining it for three days.
             ignore_budget: Stop tasks even if that exceeds a disruption budget.
 
         Returns:
@@ -77,6 +84,7 @@ class Moves(ResourceClient):
             request_id=self._caller.ids.new_id(),
             drain_nodes=tuple(nodes),
             overwrite=overwrite,
+            no_retain=no_retain,
             ignore_budget=ignore_budget,
         )
         return (await self._caller.call("MoveVolumes", request, ListOperationsResponse)).operations
@@ -98,20 +106,3 @@ class Moves(ResourceClient):
         """
         request = PlanDrainRequest(nodes=tuple(nodes), move_volumes=move_volumes)
         return (await self._caller.call("PlanDrain", request, PlanDrainResponse)).warnings
-
-    async def remove_old_copy(self, volume: str, node: str) -> RemoveResponse:
-        """Schedule the deletion of the files that a move has left on a node.
-
-        Args:
-            volume: Name, ID, or unique ID prefix of the volume.
-            node: The node that has the old copy.
-
-        Returns:
-            The ID and name of the volume, and the node that has yet to delete the files.
-
-        Raises:
-            NotFound: The node has no old copy of the volume.
-            FailedPrecondition: The volume is being moved, backed up or restored.
-        """
-        request = RemoveOldCopyRequest(request_id=self._caller.ids.new_id(), ref=volume, node=node)
-        return await self._caller.call("RemoveOldCopy", request, RemoveResponse)

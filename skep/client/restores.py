@@ -20,12 +20,14 @@ class Restores(ResourceClient):
         volume: str,
         *,
         backup: str = "",
+        retained: str = "",
         at_ns: int | None = None,
         slot: int | None = None,
         to: str = "",
         preview: str = "",
         node: str = "",
         ignore_budget: bool = False,
+        no_retain: bool = False,
         dry_run: bool = False,
     ) -> Operation:
         """Start restoring a backup. By default, the latest backup replaces the volume's data.
@@ -33,19 +35,23 @@ class Restores(ResourceClient):
         Args:
             volume: Name of the volume that was backed up.
             backup: ID or unique ID prefix of the backup.
+            retained: Restore this entry of `Volume.retained_copies` instead of a backup. It is
+                identified by its ID or, if it has none, by its node.
             at_ns: Select the latest backup at or before this Unix time, in nanoseconds.
             slot: Select the backups of this replica, if replicas have separate copies.
             to: Restore into a new volume with this name.
             preview: Restore into this preview of the volume's stack.
             node: Name or ID of the node that receives the data.
             ignore_budget: Stop the services even if that exceeds a disruption budget.
+            no_retain: Delete the replaced data instead of retaining it for three days.
+                If both may not fit, it is deleted first, and cannot be put back after a failure.
             dry_run: Validate the request without starting the restore.
 
         Returns:
             The operation. Its `restore` has the selected backup and the services that it stops.
 
         Raises:
-            NotFound: No backup matches.
+            NotFound: No backup or retained copy matches.
             PermissionDenied: The stack does not offer the volume to the preview.
             FailedPrecondition: The backup is unusable, the volume is already being restored, its
                 services may not be stopped now, or no node is eligible.
@@ -60,6 +66,8 @@ class Restores(ResourceClient):
             preview=preview,
             node=node,
             ignore_budget=ignore_budget,
+            retained=retained,
+            no_retain=no_retain,
             dry_run=dry_run,
         )
         return await self._caller.call("RestoreBackup", request, Operation)
@@ -119,13 +127,17 @@ class Restores(ResourceClient):
         """
         return await self._get("PlanRecovery", service, RecoveryPlan, allow_stale=False)
 
-    async def recover(self, service: str, choice: RecoveryChoice, *, node: str = "") -> Operation:
+    async def recover(
+        self, service: str, choice: RecoveryChoice, *, node: str = "", no_retain: bool = False
+    ) -> Operation:
         """Start recovering a service on another node. The old node's files are retained.
 
         Args:
             service: Name, ID, or unique ID prefix of the service.
             choice: One of the choices from `plan_recovery`.
             node: Name or ID of the node that receives the data.
+            no_retain: Delete any files that this node has under the volumes' names, instead of
+                retaining them.
 
         Returns:
             The restore. See `Operations.wait`.
@@ -138,6 +150,7 @@ class Restores(ResourceClient):
             ref=service,
             backups=tuple(backup.id for backup in choice.backups),
             empty=choice.empty,
+            no_retain=no_retain,
             node=node,
         )
         return await self._caller.call("RecoverService", request, Operation)

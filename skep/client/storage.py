@@ -39,6 +39,7 @@ from skep.domain.messages.files import (
     ListVolumesRequest,
     ListVolumesResponse,
     RegistryView,
+    RemoveRetainedCopyRequest,
     RenewVolumeRequest,
     SecretView,
     SetRegistryRequest,
@@ -442,12 +443,32 @@ class Volumes(ResourceClient):
         """
         return await self._caller.call("GetStorage", GetStorageRequest(), StorageView)
 
+    async def remove_retained(self, ref: str, copy: str) -> RemoveResponse:
+        """Schedule the deletion of one of a volume's retained copies.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+            copy: The ID of an entry of `Volume.retained_copies` or, if it has none, its node.
+
+        Returns:
+            The ID and name of the volume, and the node that has yet to delete the files.
+
+        Raises:
+            NotFound: The volume has no such copy.
+            FailedPrecondition: The volume is being moved, backed up or restored.
+        """
+        request = RemoveRetainedCopyRequest(
+            request_id=self._caller.ids.new_id(), ref=ref, copy=copy
+        )
+        return await self._caller.call("RemoveRetainedCopy", request, RemoveResponse)
+
     async def export(
         self,
         ref: str,
         *,
         node: str = "",
         files: bool = False,
+        retained: str = "",
         progress: Callable[[Operation | None], object] | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Stream a volume's files as a tar archive or, if its service has a dump command, a dump.
@@ -460,6 +481,7 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             node: The node to read from. Required if several nodes have separate copies.
             files: Export the files even if there is a dump command. This needs no running task.
+            retained: Export this retained copy instead; see `remove_retained`.
             progress: Called with the changed operation, or with None if no manager responds.
                 `backup.export.is_dump` says what it exports.
 
@@ -478,24 +500,28 @@ class Volumes(ResourceClient):
                 async for chunk in cluster.volumes.export("shop_data", files=True):
                     file.write(chunk)
         """
-        request = VolumeRequest(volume=ref, action=VolumeAction.EXPORT, node=node, files=files)
+        request = VolumeRequest(
+            volume=ref, action=VolumeAction.EXPORT, node=node, files=files, retained=retained
+        )
         transfer = archives.Transfer(self._caller, request, progress)
         async with contextlib.aclosing(transfer.download()) as chunks:
             async for chunk in chunks:
                 yield chunk
 
-    async def import_(
+    async def import_(  # noqa: PLR0913 - the options are keyword-only
         self,
         ref: str,
         data: AsyncIterable[bytes] | Iterable[bytes],
         *,
         node: str = "",
+        size_bytes: int = 0,
+        no_retain: bool = False,
         progress: Callable[[Operation | None], object] | None = None,
     ) -> Operation:
         """Replace a volume's data with a tar archive or an exported dump, and wait for the result.
 
-        Files are replaced only when the entire archive has been received. A dump is loaded as in a
-        restore: the volume's services are stopped, and get their previous data back if it fails.
+        Files are replaced only when the entire archive has been received. As in a restore, the
+        volume's services get their previous data back if they fail, and it is retained otherwise.
         If the volume was lost with a node, the data goes to another node, and the waiting slots
         move there.
 
@@ -503,6 +529,9 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             data: Consecutive chunks of the file.
             node: The node to import on. Required if several nodes have separate copies.
+            size_bytes: The size of the file, if known, so that the node can check for space first.
+            no_retain: Delete the replaced data instead of retaining it for three days.
+                If both may not fit, it is deleted first, and cannot be put back after a failure.
             progress: Called with the changed operation, or with None if no manager responds.
 
         Returns:
@@ -515,7 +544,13 @@ class Volumes(ResourceClient):
             InvalidArgument: The file is compressed.
             OperationFailed: The file is invalid, or the import was interrupted or canceled.
         """
-        request = VolumeRequest(volume=ref, action=VolumeAction.IMPORT, node=node)
+        request = VolumeRequest(
+            volume=ref,
+            action=VolumeAction.IMPORT,
+            node=node,
+            size_bytes=size_bytes,
+            no_retain=no_retain,
+        )
         return await archives.Transfer(self._caller, request, progress).upload(data)
 
     async def measure(self, ref: str, *, node: str = "") -> int:

@@ -400,7 +400,6 @@ class Moves(Blocking[moves.Moves]):
     start = blocking(moves.Moves.start)
     drain = blocking(moves.Moves.drain)
     plan_drain = blocking(moves.Moves.plan_drain)
-    remove_old_copy = blocking(moves.Moves.remove_old_copy)
 
 
 class Reboots(Blocking[reboots.Reboots]):
@@ -417,6 +416,7 @@ class Volumes(Blocking[files.Volumes]):
     list = blocking(files.Volumes.list)
     create = blocking(files.Volumes.create)
     remove = blocking(files.Volumes.remove)
+    remove_retained = blocking(files.Volumes.remove_retained)
     enable_shared = blocking(files.Volumes.enable_shared)
     shared = blocking(files.Volumes.shared)
     export = iterating(files.Volumes.export)

@@ -129,7 +129,7 @@ def test_import_ends_while_its_input_is_idle(cluster: LocalCluster, tmp_path: Pa
         command = pool.submit(shop.transfer, "import", code=5)
         with shop.file.open("wb", buffering=0) as pipe:
             pipe.write(archive[:1024])
-            phase = OperationPhase.COPYING
+            phase = OperationPhase.STAGING
             (row,) = eventually(
                 lambda: [r for r in operations.list() if r.phase is phase], WITHIN_S
             )

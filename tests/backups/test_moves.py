@@ -116,7 +116,7 @@ def test_the_old_copy_is_kept_until_it_is_replaced_or_removed(cluster: LocalClus
     assert "completed" in cluster.skep("operation", "ls", "--all")
     assert "--overwrite" in cluster.run("volume", "move", db.volume, db.source).stderr
     cluster.skep("volume", "move", db.volume, db.source, "--overwrite")
-    cluster.skep("volume", "rm", db.volume, "--old-copy", db.target, "--force")
+    cluster.skep("volume", "rm", db.volume, "--retained", db.target, "--force")
     assert not db.directory(db.target).exists()
     assert (db.node(), db.events().count("stop")) == (db.source, 2)
 
@@ -141,7 +141,7 @@ def test_each_old_copy_on_the_same_node_is_really_deleted(cluster: LocalCluster)
     db = StatefulService(cluster, "twice")
     for source, target in ((db.source, db.target), (db.target, db.source), (db.source, db.target)):
         cluster.skep("volume", "move", db.volume, target)
-        cluster.skep("volume", "rm", db.volume, "--old-copy", source, "--force")
+        cluster.skep("volume", "rm", db.volume, "--retained", source, "--force")
         assert not db.directory(source).exists()
 
 
@@ -238,4 +238,4 @@ def test_docker_volumes_move_together_once_the_image_is_available(machines: Clus
     assert b"shop_db" in target.run("docker", "ps").stdout
     logs = project.skep("exec", "shop_db", "cat", "/data/log", "/anonymous/log")
     assert logs.split() == ["start"] * 4
-    project.skep("volume", "rm", "shop_data", "--old-copy", task["node"], "--force")
+    project.skep("volume", "rm", "shop_data", "--retained", task["node"], "--force")

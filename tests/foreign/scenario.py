@@ -283,7 +283,7 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
         read("ListOperations", {}, {}),
         read("GetOperation", {"ref": "nothing"}, {}, fails="NOT_FOUND"),
         write("CancelOperation", {"ref": "nothing"}, fails="NOT_FOUND"),
-        write("RemoveOldCopy", {"ref": "files", "node": "nothing"}, fails="NOT_FOUND"),
+        write("RemoveRetainedCopy", {"ref": "files", "copy": "nothing"}, fails="NOT_FOUND"),
         read("PlanDrain", {"nodes": ["nothing"]}, {}, fails="NOT_FOUND"),
         read("PlanReboot", {"nodes": ["nothing"]}, {}, fails="NOT_FOUND"),
         write("RebootNodes", {"nodes": ["nothing"]}, fails="NOT_FOUND"),

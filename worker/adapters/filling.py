@@ -18,12 +18,12 @@ from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
-from skep.worker.adapters.volumes import CONFINE_SCRIPT, VolumeProcess, start_volume_process
+from skep.worker.adapters.volumes import VolumeProcess, start_volume_process
 from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.programs import Program
 from skep.worker.storage.core.driver import MountSource
-from skep.worker.storage.core.entering import enter_command
+from skep.worker.storage.core.entering import CONFINE_SCRIPT, enter_command
 
 CHECK_DEADLINE_S = 120.0
 COPY_DEADLINE_S = 900.0

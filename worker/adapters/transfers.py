@@ -31,8 +31,10 @@ from skep.domain.spec.storage import LOCAL
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.rpc.peers import CHUNK_BYTES, PeerStreams, relay
 from skep.runtime.env import Env, Stream
-from skep.worker.adapters.volumes import CONFINE_SCRIPT
+from skep.runtime.pressure import Pressure
+from skep.runtime.space import NoSpace, SpaceGuard
 from skep.worker.backups.adapters.mounts import reject_nested_mounts
+from skep.worker.backups.adapters.retained import has_files
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.host import can_mount
@@ -41,15 +43,13 @@ from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import VolumeSpec
+from skep.worker.storage.core.entering import CONFINE_SCRIPT
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
 
 Report = Callable[[int], None]
 
-MB = 1_000_000
-# A copy must leave this much space for the node's other tasks.
-RESERVED_BYTES = 256 * MB
 PROGRESS_S = 0.5
 ERROR_BYTES = 500
 # rsync's exit codes for files that changed or vanished while they were read.
@@ -67,8 +67,9 @@ _SEND = f"exec rsync --server --sender -e.iLsfxCIv {_OPTIONS} {{checksum}} . ./"
 _RECEIVE = f"""
 exec 3<&0 4>&1 1>&2 9<.
 flock -w 60 9 || {{{{ echo "an earlier copy is still running"; exit 2; }}}}
-find . ! -type d -links +1 -delete || exit 2
+find . -path ./.skep-restore -prune -o ! -type d -links +1 -exec rm -f {{{{}}}} + || exit 2
 rsync {_OPTIONS} {{checksum}} --delete --modify-window=-1 --info=progress2 --no-human-readable \
+  --exclude=/.skep-restore \
   --blocking-io --rsh="sh -c 'setsid -f cat >&4; exec cat <&3 4>&-'" source:./ ./
 code=$?
 sync -f . || exit 2
@@ -86,7 +87,7 @@ _READ_ONLY_SCRIPT = CONFINE_SCRIPT.replace(
     "exec chroot", "mount -o remount,bind,ro,nodev,nosuid /mnt/mnt\nexec chroot"
 )
 # du fails if a file vanishes, but still prints the total.
-_MEASURE = "du --summarize --block-size=1 ."
+_MEASURE = "du --summarize --block-size=1 --exclude=./.skep-restore ."
 
 
 class VolumeTransfers:
@@ -161,14 +162,23 @@ class VolumeTransfers:
 
     async def _check(self, job: VolumeJob, transfer: VolumeTransfer, report: Report) -> None:
         directory, used_bytes = await self._locate(job, create=True), 0
-        if await self._work.in_thread(_has_files, directory):
+        if await self._work.in_thread(has_files, (directory, ".")):
             if not transfer.overwrite:
                 raise Rejected(
                     f"{directory} already contains files; remove them, or replace them with 'skep "
                     "volume move --overwrite'"
                 )
-            used_bytes = await self._read_size(directory)
-        await self._require_space(directory, max(transfer.size_bytes - used_bytes, 0))
+            used_bytes = max(await self._read_size(directory), 1)
+        needed_bytes = transfer.size_bytes - (used_bytes if transfer.no_retain else 0)
+        try:
+            await self._work.in_thread(_create_guard(transfer, directory).check, needed_bytes)
+        except NoSpace as error:
+            if transfer.no_retain or not used_bytes:
+                raise
+            raise NoSpace(
+                f"{error}; free some space, or pass --no-retain to overwrite the node's files "
+                "instead of retaining them"
+            ) from None
         report(used_bytes)
 
     async def _send(self, job: VolumeJob, transfer: VolumeTransfer, report: Report) -> None:
@@ -200,20 +210,12 @@ class VolumeTransfers:
             process = await stack.enter_async_context(self._spawn(directory, script, writable=True))
             relaying = self._env.spawn("transfer/relay", process.relay(stream))
             stack.callback(relaying.cancel)
-            while not (await asyncio.wait([process.exited], timeout=PROGRESS_S))[0]:
-                # The source can send more than it has announced.
-                await self._require_space(directory, 0)
-                report(process.copied_bytes)
+            # The source can send more than it has announced.
+            async with _create_guard(transfer, directory).watch():
+                while not (await asyncio.wait([process.exited], timeout=PROGRESS_S))[0]:
+                    report(process.copied_bytes)
             await process.check_result(is_final=transfer.is_final)
             await relaying
-
-    async def _require_space(self, directory: str, size_bytes: int) -> None:
-        free_bytes = (await self._work.in_thread(shutil.disk_usage, directory)).free
-        if free_bytes < size_bytes + RESERVED_BYTES:
-            raise Rejected(
-                f"not enough space in {directory}: {(size_bytes + RESERVED_BYTES) // MB} MB "
-                f"required, {free_bytes // MB} MB available"
-            )
 
     async def _read_size(self, directory: str) -> int:
         async with self._spawn(directory, _MEASURE) as process:
@@ -281,14 +283,13 @@ class VolumeTransfers:
             launching.add_done_callback(_kill_launched)
 
 
+def _create_guard(transfer: VolumeTransfer, directory: str) -> SpaceGuard:
+    return SpaceGuard(directory, Pressure.CRITICAL if transfer.no_retain else Pressure.HIGH)
+
+
 def _kill_launched(launching: asyncio.Task[_Process]) -> None:
     if not launching.cancelled() and launching.exception() is None:
         launching.result().kill()
-
-
-def _has_files(directory: str) -> bool:
-    with os.scandir(directory) as entries:
-        return any(entries)
 
 
 class _Process:

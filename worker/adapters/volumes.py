@@ -1,4 +1,4 @@
-"""Operations on volume data: back up, restore, measure and delete."""
+"""Operations on volume data: export, measure and delete."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import contextlib
 import logging
 import os
 import signal
-import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from skep.domain.messages.execution import (
@@ -26,17 +26,23 @@ from skep.domain.spec.storage import LOCAL
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.core.archives import BACKUP_COMMENT, ArchiveChecker
+from skep.worker.core.archives import CREATE_COMMAND
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
-from skep.worker.storage.adapters.directories import backup_state_directory, delete
+from skep.worker.storage.adapters.directories import (
+    ENGINE_RETENTION,
+    backup_state_directory,
+    delete,
+    delete_files,
+    has_workspace,
+)
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import MountSource, VolumeSpec
-from skep.worker.storage.core.entering import enter_command, path_below
+from skep.worker.storage.core.entering import CONFINE_SCRIPT, enter_command, path_below
 
 if TYPE_CHECKING:
     from skep.rpc.peers import PeerStreams
@@ -50,103 +56,21 @@ ERROR_BYTES = 2000
 # tar's exit code when a file changed while it was being read. The rest of the archive is intact.
 TAR_FILE_CHANGED = 1
 
-_TAR = "tar --numeric-owner --xattrs --acls"
-# Exit code of the restore script if it fails after it has started replacing files.
-PARTLY_RESTORED = 75
-# tar accepts input that ends between two entries, which can happen if the agent dies. The agent
-# therefore appends this entry to a complete archive, and the script replaces nothing without it.
-_COMMIT = ".skep-restore-complete"
-# Exit code of the restore script if the commit entry is missing.
-_NOT_COMMITTED = 76
-# A backup ends with a second entry for its root directory; see `skep.worker.core.archives`.
-_WITH_TRAILER = (
-    f"--format=posix --pax-option=globexthdr.name=pax_global_header,comment={BACKUP_COMMENT} "
-    ". --no-recursion ."
-)
-# Each script runs in the volume's directory. A restore first extracts everything into a staging
-# directory, so that a corrupt archive changes nothing. Tasks can replace any path in the volume
-# with a symlink, so the script changes into the staging directory and refers to the volume only by
-# its absolute path. The staging directory has a mode that no archive uses: if the mode is unchanged
-# at the end, the archive had no entry for the root, and the volume keeps its owner and mode.
+# Each script runs in the volume's directory.
 _SCRIPTS = {
-    VolumeAction.EXPORT: f"exec {_TAR} --sparse --create --file=- {_WITH_TRAILER}",
-    VolumeAction.IMPORT: f"""
-set -e
-fail() {{ echo "$1" >&2; exit 2; }}
-volume=$(pwd -P)
-new=.skep-restoring
-exec 9<.
-flock -w 10 -E 9 9 || [ $? != 9 ] || fail "an earlier restore is still running; try again later"
-rm -rf "$new"
-mkdir -m 1700 "$new"
-cd -P "$new"
-test "$(pwd -P)" = "$volume/$new"
-trap 'if [ . -ef "$volume/$new" ]; then cd "$volume"; rm -rf "$new"; fi' EXIT
-trap 'exit 2' PIPE
-{_TAR} --extract --ignore-zeros --file=-
-[ -f {_COMMIT} ] || exit {_NOT_COMMITTED}
-rm -rf {_COMMIT} "$new"
-sync -f .
-[ . -ef "$volume/$new" ] || fail "$new was moved or removed; no files were replaced"
-trap 'exit {PARTLY_RESTORED}' EXIT
-find "$volume" -mindepth 1 -maxdepth 1 ! -samefile . -exec rm -rf {{}} +
-find . -mindepth 1 -maxdepth 1 -exec mv -t "$volume" {{}} +
-if [ "$(stat --format=%a .)" != 1700 ]; then
-  chown --reference=. "$volume"
-  chmod --reference=. "$volume"
-fi
-cd "$volume"
-rmdir "$new"
-sync -f .
-trap - EXIT
-""",
-    VolumeAction.MEASURE: 'size=$(du --summarize --block-size=1 .) && echo "${size%%[!0-9]*}"',
+    VolumeAction.EXPORT: f"exec {CREATE_COMMAND}",
+    VolumeAction.MEASURE: 'size=$(du -sB1 --exclude=./.skep-restore .) && echo "${size%%[!0-9]*}"',
 }
 # A volume that needs mounting is mounted in a namespace that disappears with the script.
 _MOUNT_SCRIPT = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
 _CHDIR_SCRIPT = 'set -e\ncd -- "$3"\n'
-# Tasks or a file server can also replace directories with symlinks while tar is running. The script
-# is therefore confined to the volume, the node's binaries, and the user names that ACLs need. It
-# can write only to the volume and cannot open any device. With a fourth argument, it can also read
-# the directory open on file descriptor 8, at /source.
-CONFINE_SCRIPT = """
-mount -t tmpfs -o nodev,nosuid,mode=755 skep /mnt
-mkdir /mnt/mnt /mnt/etc
-for path in /usr /bin /sbin /lib /lib64; do
-  if [ -L "$path" ]; then
-    cp -P "$path" /mnt
-  elif [ -d "$path" ]; then
-    mkdir "/mnt$path"
-    mount --bind "$path" "/mnt$path"
-    mount -o remount,bind,ro,nodev "/mnt$path"
-  fi
-done
-# These may hold configuration and keys.
-for path in /mnt/usr/local /mnt/usr/lib/ssl; do
-  if [ -d "$path" ] && [ ! -L "$path" ]; then mount -t tmpfs -o ro skep "$path"; fi
-done
-for path in /etc/passwd /etc/group /etc/ld.so.cache; do
-  if [ -f "$path" ]; then cp "$path" /mnt/etc; fi
-done
-if [ -n "$4" ]; then
-  mkdir /mnt/source
-  mount --no-canonicalize --bind /proc/self/fd/8 /mnt/source
-  mount -o remount,bind,ro,nodev,nosuid /mnt/source
-  exec 8<&-
-fi
-mount -o remount,bind,ro /mnt
-mount --no-canonicalize --bind . /mnt/mnt
-mount -o remount,bind,nodev,nosuid /mnt/mnt
-exec chroot /mnt sh -c "cd /mnt
-$0"
-"""
 
 
 class VolumeOperations:
     """Handles volume operations.
 
-    `docker` is the node's Docker engine, which manages its own volumes. Restoring arbitrary file
-    types requires an unrestricted process, so commands are started through `launcher`.
+    `docker` is the node's Docker engine, which manages its own volumes. Confining a command
+    requires an unrestricted process, so commands are started through `launcher`.
     """
 
     def __init__(
@@ -183,6 +107,8 @@ class VolumeOperations:
             return GeneratorExecution(
                 partial(_run_once, partial(self._work.in_thread, driver.remove, volume))
             )
+        if job.action not in _SCRIPTS:
+            raise Rejected(f"unsupported volume action {job.action.value!r}")
         source = await self._locate(job, volume)
         args: tuple[str, ...] = ("sh", "-c")
         chdir_script, shared = _CHDIR_SCRIPT, self._storage.places.shared
@@ -225,7 +151,9 @@ class VolumeOperations:
             )
             engine = PROCESS if is_process_volume else DOCKER
         # The other engine may have a volume of the same name that does not belong to the cluster.
-        if engine == PROCESS:
+        if engine == PROCESS and removed.spares_retained:
+            await self._work.in_thread(delete_files, Path(local_driver.mount(volume).device))
+        elif engine == PROCESS:
             await self._work.in_thread(local_driver.remove, volume)
         elif self._docker is None:
             raise Retryable("the Docker engine is not available on this node")
@@ -234,20 +162,30 @@ class VolumeOperations:
                 "volume=%s why=left in the engine because only admins can remove it", removed.name
             )
         else:
-            await self._docker.remove_volume(removed.name)
+            await self._remove_from_engine(self._docker, removed)
         if not volume_name_problem(removed.name):
             with contextlib.suppress(OSError):
                 state = backup_state_directory(self._storage.places, removed.name)
                 await self._work.in_thread(delete, state)
 
+    async def _remove_from_engine(self, docker: DockerEngine, removed: RemovedVolume) -> None:
+        if not removed.spares_retained:
+            await docker.remove_volume(removed.name)
+            retained = Path(await docker.get_data_root(), ENGINE_RETENTION, removed.name)
+            if await self._work.in_thread(os.path.isdir, retained):
+                await self._work.in_thread(delete, retained)
+            return
+        directory = await docker.get_volume_directory(removed.name)
+        if directory and await self._work.in_thread(has_workspace, Path(directory)):
+            # The engine would delete the workspace with the volume.
+            await self._work.in_thread(delete_files, Path(directory), True)
+        else:
+            await docker.remove_volume(removed.name)
+
     async def _locate(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
         """Return the location of a volume's data. Raises Rejected if it is not on this node."""
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
-        if job.engine == PROCESS and driver is not None:
-            await self._work.in_thread(driver.create, volume)
         if self._docker is not None and (driver is None or job.driver in ("", LOCAL)):
-            if job.engine == DOCKER:
-                await self._docker.create_volume(job.name)
             directory = await self._docker.get_volume_directory(
                 job.name, is_confined=job.is_confined
             )
@@ -293,8 +231,6 @@ class VolumeProcess:
         self._streams = streams
         self._job = job
         self._exit_code = 0
-        self._archive = ArchiveChecker()
-        self._is_committed = False
         self._exited = asyncio.Event()
         asyncio.get_running_loop().add_reader(running.pidfd, self._on_exit)
         self._errors = env.spawn(f"volume/{running.pid}/errors", self._read_errors())
@@ -305,21 +241,10 @@ class VolumeProcess:
         self._exited.set()
 
     async def send(self, data: bytes) -> None:
-        assert self._streams.stdin is not None
-        self._streams.stdin.write(data)
-        if not self._is_committed:
-            self._archive.feed(data)
-        with contextlib.suppress(OSError):  # The process has exited and reports the error itself.
-            await self._streams.stdin.drain()
+        """Do nothing, because no operation has input."""
 
     async def end_input(self) -> None:
-        assert self._streams.stdin is not None
-        if self._job.action is VolumeAction.IMPORT and not self._archive.why_incomplete():
-            self._is_committed = True
-            entry = tarfile.TarInfo(_COMMIT)
-            entry.mtime = 1  # tar warns about an mtime of 0.
-            await self.send(entry.tobuf())
-        self._streams.stdin.close()
+        """Do nothing, because no operation has input."""
 
     async def resize(self, size: TerminalSize) -> None:
         """Do nothing, because there is no terminal."""
@@ -334,16 +259,10 @@ class VolumeProcess:
             return ExecOutput(exit_code=code)
         # Use the first line: tar's last line only refers to previous errors.
         reasons = errors.strip().splitlines()[:1] or [f"exit code {code}"]
-        if code == _NOT_COMMITTED:
-            problem = self._archive.why_incomplete() or "the archive is truncated"
-            reasons = [f"{problem}; no files were replaced"]
-        is_partial = self._is_committed and (code == PARTLY_RESTORED or code < 0)
-        return ExecOutput(problem=f"volume {self._job.name}: {reasons[0]}", is_partial=is_partial)
+        return ExecOutput(problem=f"volume {self._job.name}: {reasons[0]}")
 
     async def close(self) -> None:
-        # A restore exits when its input is closed, after it cleans up or finishes replacing the
-        # files.
-        if not self._exited.is_set() and self._job.action is not VolumeAction.IMPORT:
+        if not self._exited.is_set():
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._running.pid, signal.SIGKILL)
         self._streams.close()

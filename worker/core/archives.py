@@ -14,6 +14,13 @@ from collections.abc import Callable
 from functools import partial
 
 BACKUP_COMMENT = "skep-backup-with-trailer"
+_TAR = "tar --numeric-owner --xattrs --acls"
+CREATE_COMMAND = (
+    f"{_TAR} --sparse --create --file=- --format=posix --anchored --exclude=./.skep-restore "
+    f"--pax-option=globexthdr.name=pax_global_header,comment={BACKUP_COMMENT} . --no-recursion ."
+)
+"""Archives the current directory, without the workspace that a mount point contains."""
+EXTRACT_COMMAND = f"{_TAR} --extract --ignore-zeros --file=-"
 
 BLOCK_BYTES = 512
 MARKER_BYTES = 2 * BLOCK_BYTES

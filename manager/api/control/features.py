@@ -56,7 +56,7 @@ def _load_moves() -> Sequence[Handler]:
     from skep.manager.operations.moves import reads
     from skep.manager.operations.moves.core import api
 
-    return api.move_volumes, api.remove_old_copy, reads.plan_drain
+    return api.move_volumes, reads.plan_drain
 
 
 def _load_reboots() -> Sequence[Handler]:
@@ -95,8 +95,10 @@ def _load_destinations() -> Sequence[Handler]:
 def _load_restores() -> Sequence[Handler]:
     from skep.manager.operations.restores import reads
     from skep.manager.operations.restores.core import recovery, requests
+    from skep.manager.workloads.resources.core.retained import remove_retained_copy
 
-    return requests.restore_backup, recovery.recover_service, reads.plan_recovery
+    writes = requests.restore_backup, recovery.recover_service, remove_retained_copy
+    return *writes, reads.plan_recovery
 
 
 def _load_recovery() -> Sequence[Handler]:
@@ -130,7 +132,7 @@ FEATURES: Mapping[str, FeatureMethod] = {
         reads="ListOperations GetOperation",
         calls="PlanOperation",
     ),
-    **_declare(_load_moves, writes="MoveVolumes RemoveOldCopy", reads="PlanDrain"),
+    **_declare(_load_moves, writes="MoveVolumes", reads="PlanDrain"),
     **_declare(_load_reboots, writes="RebootNodes", calls="PlanReboot"),
     **_declare(_load_upgrades, writes="UpgradeNodes"),
     **_declare(_load_backups, writes="RunBackup RemoveBackup", reads="ListBackups"),
@@ -143,7 +145,11 @@ FEATURES: Mapping[str, FeatureMethod] = {
         reads="ListBackupDestinations",
         calls="SetBackupDestination GetBackupUsage",
     ),
-    **_declare(_load_restores, writes="RestoreBackup RecoverService", reads="PlanRecovery"),
+    **_declare(
+        _load_restores,
+        writes="RestoreBackup RecoverService RemoveRetainedCopy",
+        reads="PlanRecovery",
+    ),
     **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(
         _load_notifications,

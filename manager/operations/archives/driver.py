@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
+from functools import partial
+
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
 from skep.manager.operations.archives import jobs
-from skep.manager.operations.archives.core import exports, imports
+from skep.manager.operations.archives.core import exports
 from skep.manager.operations.backups.core.steps import find_job
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import Driver, Job
-from skep.manager.operations.restores.driver import RESTORE
+from skep.manager.operations.restores.driver import RESTORE, run_restore_job
 
 EXPORT = Driver(
     phases=exports.PHASES,
@@ -22,42 +25,18 @@ EXPORT = Driver(
     is_admin_only=False,
 )
 
-_FILES: Driver[Restore] = Driver(
-    phases=imports.FILE_PHASES,
-    advance=imports.advance,
-    fail=imports.fail,
-    cancel=imports.cancel,
-    find_job=lambda step: step.phase if step.phase is OperationPhase.COPYING else None,
-)
-_UNTIL_LOADED = RESTORE.phases[: RESTORE.phases.index(OperationPhase.LOADING) + 1]
-
-
-def _select(step: Step[Restore]) -> Driver[Restore]:
-    return RESTORE if step.state.parts[0].is_dump else _FILES
-
 
 def _needs_client(step: Step[Restore]) -> bool:
-    return step.phase in _UNTIL_LOADED if step.state.parts[0].is_dump else not step.state.is_swapped
+    is_dump = step.state.parts[0].is_dump
+    last = RESTORE.phases.index(OperationPhase.LOADING if is_dump else OperationPhase.SWAPPING)
+    return step.phase in RESTORE.phases[: last + 1] and (is_dump or not step.state.is_load_started)
 
 
 async def _run_import(job: Job[Restore]) -> None:
-    if not job.state.parts[0].is_dump:
-        await jobs.import_files(job)
-    elif job.operation.phase is OperationPhase.LOADING:
+    if job.operation.phase is OperationPhase.LOADING:
         await jobs.load_dump(job)
     else:
-        assert RESTORE.run_job is not None
-        await RESTORE.run_job(job)
+        await run_restore_job(job, partial(jobs.upload_archive, job))
 
 
-IMPORT: Driver[Restore] = Driver(
-    phases=tuple(dict.fromkeys((*RESTORE.phases, *_FILES.phases))),
-    advance=lambda step: _select(step).advance(step),
-    fail=lambda step, error: _select(step).fail(step, error),
-    cancel=lambda step, force: _select(step).cancel(step, force),
-    find_job=lambda step: _select(step).find_job(step),
-    run_job=_run_import,
-    needs_client=_needs_client,
-    is_admin_only=False,
-    is_urgent=lambda step: _select(step).is_urgent(step),
-)
+IMPORT = dataclasses.replace(RESTORE, run_job=_run_import, needs_client=_needs_client)

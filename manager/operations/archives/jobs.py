@@ -10,13 +10,15 @@ from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import ExecStreamRequest, VolumeAction, VolumeJob
 from skep.domain.rows.backups import BackupRun
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
-from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.errors import CallError, Rejected, StreamBroken
 from skep.explain.text import printable
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for, is_limited
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.archives.core import exports, imports
+from skep.manager.operations.archives.core import exports
 from skep.manager.operations.backups.adapters.backend import create_context
 from skep.manager.operations.backups.capture import VolumeCapture
 from skep.manager.operations.backups.core import sources
@@ -26,13 +28,8 @@ from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT
 from skep.manager.operations.driver import CLIENT_LOST, Job
 from skep.manager.operations.restores import jobs as restore_jobs
 from skep.manager.operations.restores.core import steps as restore_steps
-from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.workloads.resources.core.volume_access import build_job
-
-
-class NodeRejected(BackupFailed):
-    """The node reports that it has changed no files."""
 
 
 async def run_export(job: Job[BackupRun]) -> None:
@@ -74,24 +71,35 @@ async def _send(job: Job[BackupRun], capture: VolumeCapture) -> bool:
     started_at_ns = context.store.wall_ns
     had_writer = copy is not None and sources.has_writer(view, copy, started_at_ns)
     files = build_job(source.volume, VolumeAction.EXPORT, node_id, is_confined=is_confined)
-    await capture.read(copy, node_id, _transfer(job, node_id, files))
+    work = files if source.retained is None else _build_retained_job(job, files, source.retained)
+    await capture.read(copy, node_id, _transfer(job, node_id, work))
     return had_writer or (copy is not None and sources.has_writer(view, copy, started_at_ns))
 
 
-async def import_files(job: Job[Restore]) -> None:
-    """Replace a volume's files with the client's archive."""
-    part, node_id = job.state.parts[0], job.state.node_id
-    assert node_id is not None, job.operation.id
+def _build_retained_job(job: Job[BackupRun], files: VolumeJob, copy: RetainedCopy) -> BackupJob:
+    return BackupJob(
+        action=BackupAction.EXPORT_RETAINED,
+        operation_id=job.operation.id,
+        volume=files.name,
+        driver=files.driver,
+        driver_options=files.driver_options,
+        engine=copy.engine,
+        is_confined=files.is_confined,
+        retained_id=copy.id,
+    )
+
+
+async def upload_archive(job: Job[Restore], stage: BackupJob) -> None:
+    """Stage the client's archive; see `skep.manager.operations.restores.jobs.Upload`."""
+    assert job.state.node_id is not None, job.operation.id
+    if job.state.is_load_started:
+        # If the node has not staged it after all, it rejects the swap.
+        return
     try:
-        volume = get_volume(job.execs.store.tables, part)
-        files = build_job(volume, VolumeAction.IMPORT, node_id, is_confined=_is_confined(job))
-        before_end = partial(job.commit, imports.start_replacing)
-        await _transfer(job, node_id, replace(files, engine=part.engine), before_end)
-    except (BackupFailed, CallError) as error:
-        message, is_unchanged = _describe(job, error), isinstance(error, NodeRejected)
-        await job.commit(lambda step: imports.fail(step, message, is_unchanged=is_unchanged))
-    else:
-        await job.commit(imports.complete)
+        before_end = partial(job.commit, lambda step: step.update(is_load_started=True))
+        await _transfer(job, job.state.node_id, stage, before_end)
+    except BackupFailed as error:
+        raise failed_precondition(_describe(job, error)) from None
 
 
 async def load_dump(job: Job[Restore]) -> None:
@@ -137,8 +145,8 @@ async def _transfer(
     if isinstance(work, VolumeJob):
         request = replace(request, volume=work)
     else:
-        task_id = work.task_id or TaskId("")
-        request = replace(request, backup=work, task_id=task_id, is_confined=work.is_confined)
+        task_id, is_confined = work.task_id or TaskId(""), work.is_confined and bool(work.task_id)
+        request = replace(request, backup=work, task_id=task_id, is_confined=is_confined)
     name = node_name(execs.store.tables, node_id)
     try:
         running = execs.run_on_node(link, node_id, request, sessions)
@@ -149,5 +157,4 @@ async def _transfer(
         raise BackupFailed(f"lost the connection to the client or to node {name}") from None
     except CallError as error:
         message = printable(error.message[:MESSAGE_LIMIT]) or "the transfer failed"
-        failure = NodeRejected if error.code is Code.FAILED_PRECONDITION else BackupFailed
-        raise failure(message, printable(link.detail)) from None
+        raise BackupFailed(message, printable(link.detail)) from None

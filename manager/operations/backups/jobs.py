@@ -15,10 +15,12 @@ from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.backups import (
     FAILURE_OUTPUT_LIMIT,
     JOB_HEARTBEAT_S,
+    OPERATION_ID,
     BackupAction,
     BackupJob,
     BackupJobFailure,
     BackupResult,
+    RetainedFiles,
     why_cannot_back_up,
 )
 from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
@@ -36,8 +38,8 @@ SILENCE_LIMIT_S = 12 * JOB_HEARTBEAT_S
 # Nodes enforce shorter limits, but are not trusted to.
 JOB_LIMIT_S = 50 * 3600.0
 MESSAGE_LIMIT = 2000
-# Enough for a `BackupJobFailure` in UTF-8.
-_DATA_LIMIT_BYTES = 5 * FAILURE_OUTPUT_LIMIT
+# Enough for a `BackupJobFailure` in UTF-8, and for a list of about 1,000 retained copies.
+_DATA_LIMIT_BYTES = 32 * FAILURE_OUTPUT_LIMIT
 _COUNT_LIMIT = 1 << 62
 
 
@@ -89,7 +91,7 @@ async def _run(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResul
     stream = _JobStream(execs.env)
     try:
         await execs.run_on_node(stream, node_id, request, sessions)
-        return _parse_result(job, stream.data[:MESSAGE_LIMIT])
+        return _parse_result(job, stream.data)
     except Rejected:
         raise failed_precondition(f"node {node.name} sent an invalid result") from None
     except (CallError, StreamBroken) as error:
@@ -135,10 +137,15 @@ def _parse_result(job: BackupJob, data: bytes) -> BackupResult:
         and 0 <= result.size_bytes < _COUNT_LIMIT
         and 0 <= result.file_count < _COUNT_LIMIT
         and re.fullmatch("[A-Za-z0-9_.-]{0,128}", result.copy_id)
-        and result.kept_path.isprintable()
+        and all(map(_is_valid, result.retained))
     ):
         raise Rejected("invalid result")
     return result
+
+
+def _is_valid(files: RetainedFiles) -> bool:
+    is_named = not files.id or OPERATION_ID.fullmatch(files.id)
+    return bool(is_named) and 0 <= (files.size_bytes or 0) < _COUNT_LIMIT
 
 
 def _translate_error(error: Exception, stream: _JobStream, node: Node) -> CallError:

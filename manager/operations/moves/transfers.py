@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from skep.api import codec
 from skep.domain.base import NodeId, TaskId
+from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import (
     ExecOutput,
     ExecSpec,
@@ -22,8 +24,10 @@ from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.peers import create_link
 from skep.manager.cluster.nodeproxy.volumes import NullStream
+from skep.manager.operations.backups.jobs import run_job
 from skep.manager.operations.driver import Job
 from skep.manager.operations.moves.core.planning import list_volumes
+from skep.manager.operations.moves.core.steps import record_replaced
 from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.runtime.actor import run_concurrently
 
@@ -61,8 +65,8 @@ class Transfer:
         self._move = job.state
 
     async def check(self) -> int:
-        """Verify that the target can take the files, and return their size in bytes."""
-        move, total_bytes, replaced_bytes = self._move, 0, 0
+        """Verify that the target can take the files, make way for them, and return their size."""
+        move, total_bytes, replaced = self._move, 0, dict[str, int]()
         for volume in list_volumes(self._execs.store.tables, move):
             measure = VolumeTransfer(step=TransferStep.MEASURE)
             total_bytes += await self._run(move.source_id, volume.name, measure)
@@ -70,11 +74,23 @@ class Transfer:
             is_listed = volume.old_copy_on(move.target_id) is not None
             check = VolumeTransfer(
                 step=TransferStep.CHECK,
-                size_bytes=max(total_bytes - replaced_bytes, 0),
+                size_bytes=max(total_bytes - (sum(replaced.values()) if move.no_retain else 0), 0),
+                no_retain=move.no_retain,
                 overwrite=is_listed or (move.overwrite and not self._job.operation.parent_id),
             )
-            replaced_bytes += await self._run(move.target_id, volume.name, check)
+            replaced[volume.name] = await self._run(move.target_id, volume.name, check)
+        for name, size_bytes in replaced.items():
+            if size_bytes and not move.no_retain:
+                await self._job.commit(partial(record_replaced, name=name, size_bytes=size_bytes))
+                await self._set_aside(name)
         return total_bytes
+
+    async def _set_aside(self, name: str) -> None:
+        """Retain the target's files, by restoring an empty directory in their place."""
+        engine, operation_id = dict(self._move.volumes)[name], self._job.operation.id
+        for action in (BackupAction.STAGE, BackupAction.SWAP, BackupAction.COMMIT):
+            job = BackupJob(action=action, operation_id=operation_id, volume=name, engine=engine)
+            await run_job(self._execs, self._move.target_id, job)
 
     async def copy(self, *, is_final: bool) -> None:
         """Make one pass over all volumes. The final pass compares the contents of all files."""
@@ -103,7 +119,12 @@ class Transfer:
 
         async def receive() -> None:
             await listening.wait()
-            step = VolumeTransfer(step=TransferStep.RECEIVE, link=connecting, is_final=is_final)
+            step = VolumeTransfer(
+                step=TransferStep.RECEIVE,
+                link=connecting,
+                is_final=is_final,
+                no_retain=move.no_retain,
+            )
             await self._run(move.target_id, name, step, on_progress)
 
         await run_concurrently(env, f"move/{self._job.operation.id}/copy", [send(), receive()])

@@ -6,17 +6,18 @@ from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
 from skep.manager.operations.driver import Driver, Job
 from skep.manager.operations.restores.core import outcomes, steps
-from skep.manager.operations.restores.jobs import run_current_job
+from skep.manager.operations.restores.jobs import Upload, run_current_job
 
 # An interrupted job is retried for about a minute, which covers the restart of an agent.
 ATTEMPTS_LIMIT = 60
 
 
-async def _run_job(job: Job[Restore]) -> None:
+async def run_restore_job(job: Job[Restore], upload: Upload | None = None) -> None:
+    """Run the current job of a restore, and store its result."""
     is_load = job.operation.phase is OperationPhase.LOADING
     if is_load and not await job.commit(steps.start_load):
         return
-    result = await run_current_job(job.execs, job.operation, job.state)
+    result = await run_current_job(job.execs, job.operation, job.state, upload)
     if job.attempt >= ATTEMPTS_LIMIT:
         result = result._replace(is_interrupted=False)
     await job.commit(lambda step: steps.record_result(step, result))
@@ -28,7 +29,7 @@ RESTORE = Driver(
     fail=steps.fail,
     cancel=outcomes.cancel,
     find_job=steps.find_job,
-    run_job=_run_job,
+    run_job=run_restore_job,
     is_admin_only=False,
     is_urgent=steps.is_urgent,
 )

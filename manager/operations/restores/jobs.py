@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from skep.api import codec
@@ -24,9 +25,12 @@ from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.mounts import list_mounted_paths
 from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.operations.restores.core.retained import is_renamed
 from skep.manager.operations.restores.core.steps import JobResult
+from skep.manager.operations.restores.pipe import run_pipe
 from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.retained import require_holder
 from skep.restic.errors import Failure
 
 if TYPE_CHECKING:
@@ -44,29 +48,69 @@ _ACTIONS = {
 }
 
 
-async def run_current_job(execs: ExecProxy, operation: Operation, restore: Restore) -> JobResult:
+Upload = Callable[[BackupJob], Awaitable[None]]
+"""Runs a job with the client's archive as its input. Raises the errors of `run_job`."""
+
+
+async def run_current_job(
+    execs: ExecProxy, operation: Operation, restore: Restore, upload: Upload | None = None
+) -> JobResult:
     """Run the job of a restore's current phase and part."""
-    assert restore.node_id is not None, operation.id
+    node_id, part = restore.node_id, restore.parts[restore.part_index]
+    assert node_id is not None, operation.id
     try:
         if operation.phase is OperationPhase.CHECKING:
             return await _run_check(execs, restore)
         job = build_job(execs.store.tables, operation, restore)
-        result = await run_job(execs, restore.node_id, job)
+        if operation.phase is OperationPhase.STAGING:
+            if await _must_discard(execs, restore, job):
+                return JobResult(must_discard=True)
+            await _stage(execs, restore, job, upload)
+            return JobResult()
+        if operation.phase is OperationPhase.SWAPPING and part.discards_previous:
+            staging = replace(operation, phase=OperationPhase.STAGING)
+            await _stage(execs, restore, build_job(execs.store.tables, staging, restore), upload)
+        result = await run_job(execs, node_id, job)
     except CallError as error:
         return JobResult(
             error=error.message or "the job failed",
             is_interrupted=error.code in (Code.UNAVAILABLE, Code.UNKNOWN),
             is_corrupt=isinstance(error, JobFailed) and error.failure is Failure.DAMAGED,
         )
-    path = result.kept_path
-    return JobResult(warning=path and f"the node's earlier files were moved to {path}")
+    return JobResult(retained=next(iter(result.retained), None))
+
+
+async def _must_discard(execs: ExecProxy, restore: Restore, stage: BackupJob) -> bool:
+    part = restore.parts[restore.part_index]
+    is_staged = bool(stage.retained_id) or (part.is_archive and restore.is_load_started)
+    if part.discards_previous or is_staged or not restore.no_retain:
+        return part.discards_previous
+    assert restore.node_id is not None, stage.operation_id
+    check = replace(stage, action=BackupAction.CHECK_SPACE)
+    return (await run_job(execs, restore.node_id, check)).must_discard
+
+
+async def _stage(execs: ExecProxy, restore: Restore, job: BackupJob, upload: Upload | None) -> None:
+    view, part = execs.store.tables, restore.parts[restore.part_index]
+    assert restore.node_id is not None, job.operation_id
+    archive = replace(job, action=BackupAction.STAGE_ARCHIVE)
+    if part.is_archive:
+        assert upload is not None, job.operation_id
+        await upload(archive)
+    elif (copy := part.retained) is not None and not job.retained_id:
+        holder = require_holder(view, get_volume(view, part), copy)
+        action = BackupAction.EXPORT_RETAINED
+        export = replace(job, action=action, engine=copy.engine, retained_id=copy.id, copy=None)
+        await run_pipe(execs, (holder.id, export), (restore.node_id, archive))
+    else:
+        await run_job(execs, restore.node_id, job)
 
 
 def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
     """Return the node's job for the current phase and part. Raises CallError if it is gone."""
     part, action = restore.parts[restore.part_index], _ACTIONS[operation.phase]
     volume = get_volume(view, part)
-    is_new_copy = restore.target in (RestoreTarget.LOST, RestoreTarget.NEW)
+    is_kept = not restore.no_retain and restore.target is not RestoreTarget.SCRATCH
     job = BackupJob(
         action=action,
         operation_id=operation.id,
@@ -76,8 +120,13 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         engine=part.engine,
         copy=expect_copy(volume, restore.node_id, part.engine),
         is_confined=is_limited(act_for(Transaction(view, 0), operation.author)),
-        keep_previous=is_new_copy or bool(restore.unconfirmed),
+        is_dump=part.is_dump,
+        size_bytes=part.size_bytes,
+        discard_previous=part.discards_previous,
+        retain=restore.is_activated if action is BackupAction.REVERT else is_kept,
     )
+    if part.retained is not None and is_renamed(volume, restore, part):
+        job = replace(job, retained_id=part.retained.id)
     is_load = action is BackupAction.LOAD_DUMP
     if part.backup_id and (is_load or (action is BackupAction.STAGE and not part.is_dump_only)):
         backup = find(view, Backup, part.backup_id)

@@ -66,7 +66,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
         (READERS, SMALL, "ListOperations GetOperation"),
         (DEPLOYERS, SMALL, "CancelOperation"),
-        (DEPLOYERS, SMALL, "RestoreBackup PlanRecovery RecoverService"),
+        (DEPLOYERS, SMALL, "RestoreBackup RemoveRetainedCopy PlanRecovery RecoverService"),
         # A plan includes the stack's configs and secrets.
         (DEPLOYERS, BATCH, "PlanStack"),
         (
@@ -75,7 +75,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "SetBackupPolicy GetBackupPolicy GetRecoveryKey "
             "ContinueRecovery ResumeCluster "
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
-            "MoveVolumes RemoveOldCopy PlanDrain "
+            "MoveVolumes PlanDrain "
             "PlanReboot RebootNodes UpgradeNodes "
             "PlanOperation StartOperation ScheduleOperation "
             "AcceptDuplicate DismissDuplicate "

@@ -16,6 +16,7 @@ from skep.domain.messages.files import VolumeView
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
+from skep.explain.text import short_id
 
 
 def confirm(question: str, declined: str = "nothing was deleted") -> None:
@@ -38,7 +39,7 @@ async def describe_volume_data(cluster: Cluster, views: Sequence[VolumeView]) ->
     descriptions = []
     for volume in (view.volume for view in views):
         node_ids = {location.node_id for location in (*volume.locations, *volume.former_locations)}
-        node_ids |= {copy.node_id for copy in volume.old_copies}
+        node_ids |= {copy.node_id for copy in volume.retained_copies if volume.is_per_node}
         nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
         if nodes and not volume.is_bind:
             descriptions.append(f"{volume.name} on {', '.join(nodes)}")
@@ -68,15 +69,40 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
     print(removed.name, flush=True)
 
 
-async def remove_old_copy(
-    cluster: Cluster, volume: Volume, node: str, timeout_s: float | None
+async def remove_retained(
+    cluster: Cluster, volume: Volume, ref: str, timeout_s: float | None
 ) -> None:
-    """Delete the files that a move has left on a node. For `timeout_s`, see `remove_volume`."""
-    removed = await cluster.moves.remove_old_copy(volume.id, node)
-    if timeout_s is not None:
-        copy = replace(volume, name=f"{volume.name} (old copy)")
-        await _wait_until_deleted(cluster, copy, removed.nodes, timeout_s)
+    """Delete one of a volume's retained copies. For `timeout_s`, see `remove_volume`."""
+    removed = await cluster.volumes.remove_retained(volume.id, ref)
+    copy = next((row for row in volume.retained_copies if ref in (row.id, short_id(row.id))), None)
+    if timeout_s is not None and copy is None:
+        old_copy = replace(volume, name=f"{volume.name} (old copy)")
+        await _wait_until_deleted(cluster, old_copy, removed.nodes, timeout_s)
+    elif timeout_s is not None and copy is not None:
+        node = await cluster.nodes.get(removed.nodes[0])
+        if node.is_responsive:
+            await _wait_until_dropped(cluster, volume, copy.id, timeout_s)
+        else:
+            output.note(f"node {node.name} is down; it will delete the files when it reconnects")
     print(removed.name, flush=True)
+
+
+async def _wait_until_dropped(
+    cluster: Cluster, volume: Volume, copy_id: str, timeout_s: float
+) -> None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            while True:
+                copies = (await cluster.volumes.get(volume.id)).volume.retained_copies
+                if all(copy.id != copy_id for copy in copies):
+                    return
+                await asyncio.sleep(POLL_INTERVAL_S)
+    except TimeoutError:
+        raise Failure(
+            f"the retained copy of {volume.name} was not deleted within {timeout_s:g} s; its node "
+            "will keep retrying",
+            Exit.TIMED_OUT,
+        ) from None
 
 
 async def _wait_until_deleted(

@@ -16,19 +16,12 @@ from skep.explain.text import printable
 
 async def follow_moves(cluster: Cluster, operations: Sequence[Operation]) -> None:
     """Wait until moves and their evacuations have finished. Raises Failure if any has failed."""
-    nodes = {node.id: node.name for node in await cluster.nodes.list()}
     failures = []
     for operation in sorted(operations, key=lambda operation: operation.move is None):
         try:
             await operation_wait.follow(cluster, operation)
         except OperationFailed as error:
             failures.append(str(error))
-            continue
-        if (move := operation.move) is not None:
-            output.note(
-                f"moved {printable(operation.subject)}; to delete the old files: skep volume rm "
-                f"{' '.join(move.names)} --old-copy {nodes.get(move.source_id, move.source_id)}"
-            )
     if failures:
         raise Failure("; ".join(failures), Exit.REFUSED)
 

@@ -7,9 +7,10 @@ import inspect
 from collections.abc import Callable, Iterable
 
 from skep.cli.terminal import output
-from skep.client import Cluster
+from skep.client import Cluster, NotFound, PermissionDenied
 from skep.domain.rows.operations import Operation
 from skep.explain.operations import describe_progress, display_id
+from skep.explain.retained import describe_commands, describe_copy
 from skep.explain.text import printable
 
 UNREACHABLE = "no manager responds; still waiting"
@@ -62,7 +63,25 @@ async def follow(  # noqa: PLR0913
         progress.done()
     if completed.warning:
         output.note(f"skep: warning: {printable(completed.warning)}")
+    await _note_retained(cluster, completed)
     return completed
+
+
+async def _note_retained(cluster: Cluster, operation: Operation) -> None:
+    """Name the copies that a restore, import or move has retained, and the commands for them."""
+    move, parts = operation.move, operation.restore.parts if operation.restore else ()
+    for name in move.names if move else [part.volume for part in parts]:
+        try:
+            volume = (await cluster.volumes.get(name)).volume
+        except (NotFound, PermissionDenied):
+            continue
+        copies = [copy for copy in volume.retained_copies if copy.id == operation.id]
+        copies += filter(None, [volume.old_copy_on(move.source_id)] if move else ())
+        nodes = {node.id: node.name for node in await cluster.nodes.list()} if copies else {}
+        for copy in copies:
+            node = nodes.get(copy.node_id, copy.node_id)
+            output.note(f"the previous data of {name} is retained: {describe_copy(copy, node)}")
+            output.note(describe_commands(name, copy, node))
 
 
 def note_detached(operation: Operation) -> None:

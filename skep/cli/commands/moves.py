@@ -17,6 +17,7 @@ async def move(cluster: Cluster, options: VolumeMoveOptions) -> None:
         options.node,
         source=options.source,
         overwrite=options.overwrite,
+        no_retain=options.no_retain,
         ignore_budget=options.ignore_budget,
     )
     if options.detach:

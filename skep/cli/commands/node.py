@@ -137,8 +137,9 @@ def _check_drain_flags(options: NodeUpdateOptions, is_drain: bool) -> None:
         raise Failure("--force requires --availability drain", Exit.USAGE)
     if options.move_volumes and not is_drain:
         raise Failure("--move-volumes requires --availability drain", Exit.USAGE)
-    if options.overwrite and not options.move_volumes:
-        raise Failure("--overwrite requires --move-volumes", Exit.USAGE)
+    if (options.overwrite or options.no_retain) and not options.move_volumes:
+        flag = "--overwrite" if options.overwrite else "--no-retain"
+        raise Failure(f"{flag} requires --move-volumes", Exit.USAGE)
 
 
 async def _prepare_drain(
@@ -150,7 +151,10 @@ async def _prepare_drain(
     await moves.confirm_drain(cluster, nodes, prompt=prompt, move_volumes=options.move_volumes)
     if options.move_volumes:
         started = await cluster.moves.drain(
-            options.refs, overwrite=options.overwrite, ignore_budget=options.ignore_budget
+            options.refs,
+            overwrite=options.overwrite,
+            no_retain=options.no_retain,
+            ignore_budget=options.ignore_budget,
         )
         await moves.follow_moves(cluster, started)
 

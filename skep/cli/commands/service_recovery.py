@@ -115,7 +115,9 @@ async def _restore(
     note(f"{', '.join(plan.volumes)}: {_describe(choice)}, which loses {choice.loss}")
     if not options.force:
         deletion.confirm(f"Recover {', '.join(plan.services)}?", UNCHANGED)
-    operation = await cluster.restores.recover(plan.service, choice, node=options.node)
+    operation = await cluster.restores.recover(
+        plan.service, choice, node=options.node, no_retain=options.no_retain
+    )
     if options.detach:
         print(operation.id)
         return ()

@@ -24,7 +24,8 @@ from skep.domain.messages.files import VolumeView
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.pool import StorageView
 from skep.domain.spec.storage import LOCAL, SHARED
-from skep.explain.text import megabytes
+from skep.explain.retained import describe_copy, name_copy
+from skep.explain.text import megabytes, to_seconds
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
 from skep.listing.objects import labels_text, to_json_value
@@ -93,12 +94,22 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     def state(view: VolumeView) -> str:
         return _describe_state(view.volume, names)
 
+    def retained(view: VolumeView) -> list[dict[str, Any]]:
+        return _list_retained(view.volume, names)
+
     fields: Fields[VolumeView] = (
         Field("name", "NAME", lambda view: view.volume.name),
         Field("driver", "DRIVER", lambda view: view.volume.driver or LOCAL),
         Field("locations", "NODES", places, _text),
         Field("services", "SERVICES", lambda view: len(view.services)),
         Field("state", "STATE", state, is_hidden=not any(map(state, matching))),
+        Field(
+            "retained",
+            "RETAINED",
+            retained,
+            _join_descriptions,
+            is_hidden=not any(map(retained, matching)),
+        ),
         Field("", "SCOPE", scope, is_hidden=True),
         Field("", "LABELS", lambda view: labels_text(view.volume.labels), is_hidden=True),
         Field("id", "", lambda view: view.volume.id),
@@ -117,13 +128,28 @@ def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
         return f"being {volume.lock.activity}"
     nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
     states = [f"partly restored on {nodes}"] if nodes else []
-    for copy in volume.old_copies:
-        kind = "incomplete" if copy.is_partial else "old"
-        states.append(f"{kind} copy on {names.get(copy.node_id, copy.node_id)}")
     return ", ".join(states)
 
 
 _LOSSES = {"": "", "node": "lost with ", "missing": "missing on ", "replaced": "replaced on "}
+
+
+def _list_retained(volume: Volume, names: Mapping[str, str]) -> list[dict[str, Any]]:
+    return [
+        {
+            "id": name_copy(copy, node := names.get(copy.node_id, copy.node_id)),
+            "node": node,
+            "size": copy.size_bytes,
+            "expires": to_seconds(copy.expires_at_ns),
+            "description": describe_copy(copy, node),
+        }
+        for copy in sorted(volume.retained_copies, key=lambda copy: copy.retained_at_ns)
+        if copy.is_available and (copy.id or not volume.is_located_on(copy.node_id))
+    ]
+
+
+def _join_descriptions(copies: list[dict[str, Any]]) -> str:
+    return ", ".join(copy["description"] for copy in copies)
 
 
 def _text(locations: list[dict[str, Any]]) -> str:
@@ -160,10 +186,10 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
     for ref in options.refs:
         view = await cluster.volumes.get(ref)
         timeout_s = None if options.detach else options.timeout
-        if options.old_copy is not None:
+        if options.retained is not None:
             if not options.force:
-                deletion.confirm(f"Delete the old copy of {ref} on {options.old_copy}?")
-            await deletion.remove_old_copy(cluster, view.volume, options.old_copy, timeout_s)
+                deletion.confirm(f"Delete the retained copy {options.retained} of {ref}?")
+            await deletion.remove_retained(cluster, view.volume, options.retained, timeout_s)
             continue
         # Managers refuse to remove a named volume that a service uses, even if the service is
         # scaled to zero.
@@ -197,7 +223,7 @@ def recover(options: VolumeRecoverOptions) -> None:
         if may_conflict and volume.old_copy_on((await cluster.nodes.get(options.node or "")).id):
             raise Failure(
                 f"node {options.node} has an old copy of {volume.name}; use it with --existing, "
-                f"or delete it: skep volume rm {volume.name} --old-copy {options.node}",
+                f"or delete it: skep volume rm {volume.name} --retained {options.node}",
                 Exit.REFUSED,
             )
         if options.existing and volume.lost and not volume.is_bind:

@@ -67,7 +67,11 @@ def export(options: VolumeExportOptions) -> None:
     async def script(cluster: Cluster) -> None:
         reporter = _Reporter()
         chunks = cluster.volumes.export(
-            options.name, node=options.node or "", files=options.files, progress=reporter.update
+            options.name,
+            node=options.node or "",
+            files=options.files,
+            retained=options.retained or "",
+            progress=reporter.update,
         )
         async with contextlib.aclosing(chunks):
             with reporter.reporting(), open_atomic(options.file) as file:
@@ -87,11 +91,16 @@ def export(options: VolumeExportOptions) -> None:
 def import_(options: VolumeImportOptions) -> None:
     """Replace a volume's data with a tar archive or an exported dump."""
 
-    async def script(cluster: Cluster, chunks: AsyncIterator[bytes]) -> None:
+    async def script(cluster: Cluster, chunks: AsyncIterator[bytes], size_bytes: int) -> None:
         reporter = _Reporter()
         with reporter.reporting():
             operation = await cluster.volumes.import_(
-                options.name, chunks, node=options.node or "", progress=reporter.update
+                options.name,
+                chunks,
+                node=options.node or "",
+                size_bytes=size_bytes,
+                no_retain=options.no_retain,
+                progress=reporter.update,
             )
         await operation_wait.follow(cluster, operation)
         note_lost(await cluster.volumes.get(options.name))
@@ -99,7 +108,8 @@ def import_(options: VolumeImportOptions) -> None:
     try:
         with _open_input(options.file) as file:
             chunks = read_chunks(file.fileno(), READ_BYTES)
-            session.run(options, lambda cluster: script(cluster, chunks))
+            size_bytes = os.fstat(file.fileno()).st_size
+            session.run(options, lambda cluster: script(cluster, chunks, size_bytes))
     except OSError as error:
         raise Failure(f"{options.file}: {error.strerror}", Exit.USAGE) from None
 

@@ -27,6 +27,8 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
         to=options.to or "",
         preview=options.preview or "",
         node=options.node,
+        retained=options.retained or "",
+        no_retain=options.no_retain,
         ignore_budget=options.ignore_budget,
     )
     at_ns = parse_at(options.at, time.time_ns())
@@ -40,6 +42,8 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
     if plan.target is RestoreTarget.EXISTING and not options.force:
         restarts = f", and restart {', '.join(plan.services)}" if plan.services else ""
         question = f"Replace all data in {part.volume} with {_describe(part)}{restarts}?"
+        if options.no_retain:
+            question += " The current data will not be retained."
         deletion.confirm(question, "nothing was restored")
     started = await start(backup=part.backup_id)
     if options.detach:
@@ -83,5 +87,7 @@ async def verify(cluster: Cluster, options: BackupVerifyOptions) -> None:
 
 
 def _describe(part: RestorePart) -> str:
+    if part.retained is not None:
+        return f"the copy retained at {format_time(part.retained.retained_at_ns)}"
     taken = f"{format_time(part.taken_at_ns)}, {ago(part.taken_at_ns / SECOND_NS)}"
     return f"backup {short_id(part.backup_id)} ({taken})"

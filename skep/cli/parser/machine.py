@@ -25,6 +25,7 @@ from skep.cli.parser.options import (
     listing,
     node_timeout,
     node_timeout_flag,
+    retention_waiver,
     seconds,
     stale,
     target,
@@ -291,6 +292,7 @@ class NodeUpdateOptions(ClusterOptions):
     ignore_budget: bool
     move_volumes: bool
     overwrite: bool
+    no_retain: bool
     yes: bool
     wait: bool
     wait_s: float | None
@@ -357,6 +359,7 @@ def node(node: Subparsers) -> None:
     budget_override(update)
     update.switch("--move-volumes", "before draining, move local volumes to other nodes")
     update.switch("--overwrite", "with --move-volumes, replace old copies on the other nodes")
+    retention_waiver(update)
     update.switch("-y --yes", "do not prompt if services cannot run on other nodes")
     update.switch("--wait", "when draining, wait until no tasks remain on the nodes")
     text = f"timeout for --wait (default: {DRAIN_TIMEOUT_S:g}s, plus the deadline of running jobs)"

@@ -196,6 +196,25 @@ def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
     return command
 
 
+def retention_waiver(command: Parser) -> None:
+    """Add --no-retain to a command that replaces a volume's data."""
+    text = "delete the replaced data instead of retaining it, and do so first if space is short"
+    command.switch("--no-retain", text)
+
+
+def retained_copy(command: Parser, text: str) -> None:
+    """Add --retained, which selects a retained copy of a volume."""
+    text += ": its ID in 'skep volume ls', or the node of an old copy"
+    command.value("--retained", "ID", text, type=nonempty)
+
+
+def nonempty(text: str) -> str:
+    """Reject an unset shell variable, which would otherwise select the default."""
+    if not text:
+        raise argparse.ArgumentTypeError("must not be empty")
+    return text
+
+
 def budget_override(command: Parser, *, has_force: bool = False) -> None:
     """Add --ignore-budget, with the alias --force unless the command already has such a flag."""
     names = "--ignore-budget" if has_force else "--force --ignore-budget"

@@ -19,6 +19,8 @@ from skep.cli.parser.options import (
     docker_details,
     filtered,
     listing,
+    retained_copy,
+    retention_waiver,
     seconds,
     stale,
     target,
@@ -212,7 +214,7 @@ class VolumeRemoveOptions(ClusterOptions, TimedWaitOptions):
 
     refs: list[str]
     force: bool
-    old_copy: str | None
+    retained: str | None
 
 
 class VolumeMoveOptions(ClusterOptions):
@@ -222,6 +224,7 @@ class VolumeMoveOptions(ClusterOptions):
     node: str
     source: str
     overwrite: bool
+    no_retain: bool
     ignore_budget: bool
     detach: bool
 
@@ -233,12 +236,14 @@ class VolumeExportOptions(ClusterOptions):
     file: str
     node: str | None
     files: bool
+    retained: str | None
     overwrite: bool
 
 
 class VolumeImportOptions(ClusterOptions):
     """Options for `skep volume import`."""
 
+    no_retain: bool
     name: str
     file: str
     node: str | None
@@ -285,7 +290,7 @@ def volume(volume: Subparsers) -> None:
     rm = command(volume, "rm", "volume.rm", VolumeRemoveOptions, text, target, waiting)
     rm.refs("VOLUME")
     rm.switch("-f --force -y --yes", "do not prompt before deleting data")
-    rm.value("--old-copy", "NODE", "delete only the files that a move left on NODE")
+    retained_copy(rm, "delete only this retained copy")
     _add_moves(volume)
     _add_archives(volume)
 
@@ -298,6 +303,7 @@ def _add_moves(volume: Subparsers) -> None:
     text = "node to move from, if the volume exists on several nodes"
     move.value("--from", "NODE", text, dest="source", default="")
     move.switch("--overwrite", "replace the volume's files on the target, such as an old copy")
+    retention_waiver(move)
     budget_override(move, has_force=True)
     move.switch("-d --detach", "print the operation's ID instead of waiting for the move")
 
@@ -315,6 +321,8 @@ def _add_archives(volume: Subparsers) -> None:
     export.argument("file", "FILE", "file to write, or '-' for stdout")
     import_.argument("file", "FILE", "file to read, or '-' for stdin")
     export.switch("--files", "export the files even if there is a dump command")
+    retained_copy(export, "export this retained copy instead of the current data")
+    retention_waiver(import_)
     export.switch("--overwrite", "overwrite FILE if it exists")
     recover.switch("--empty", "replace a lost volume with an empty one")
     recover.switch("--existing", "keep the existing files, on --node or in shared storage")

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-import argparse
-
 from skep.cli.options import ClusterOptions, ServiceRefOptions
-from skep.cli.parser.options import Subparsers, command, target
+from skep.cli.parser.options import (
+    Subparsers,
+    command,
+    nonempty,
+    retained_copy,
+    retention_waiver,
+    target,
+)
 from skep.cli.parser.parser import Parser
 
 
@@ -25,6 +30,8 @@ class BackupRestoreOptions(BackupSelectionOptions):
     slot: int | None
     to: str | None
     preview: str | None
+    retained: str | None
+    no_retain: bool
     ignore_budget: bool
     force: bool
 
@@ -45,20 +52,14 @@ class ServiceRecoverOptions(BackupSelectionOptions, ServiceRefOptions):
     empty: bool
     existing: bool
     allow_empty: bool
+    no_retain: bool
     force: bool
-
-
-def _nonempty(text: str) -> str:
-    """Reject an unset shell variable, which would otherwise select the default."""
-    if not text:
-        raise argparse.ArgumentTypeError("must not be empty")
-    return text
 
 
 def _selection(parser: Parser) -> None:
     text = "use the latest backup at or before a time, such as '2026-01-31 12:00' or 2h"
     parser.value("--at", "TIME", text)
-    parser.value("--backup", "ID", "use this backup", type=_nonempty)
+    parser.value("--backup", "ID", "use this backup", type=nonempty)
     parser.value("--node", "NODE", "node that receives the data", default="")
     parser.switch("-d --detach", "exit immediately instead of waiting")
 
@@ -75,8 +76,10 @@ def add_backup_commands(backup: Subparsers) -> None:
         parser.argument("volume", "VOLUME")
         _selection(parser)
         parser.value("--slot", "N", "replica whose backup to use, if each has a copy", type=int)
-    restore.value("--to", "NAME", "restore into a new volume", type=_nonempty)
-    restore.value("--preview", "NAME", "restore into a preview of the stack", type=_nonempty)
+    restore.value("--to", "NAME", "restore into a new volume", type=nonempty)
+    restore.value("--preview", "NAME", "restore into a preview of the stack", type=nonempty)
+    retained_copy(restore, "bring back this retained copy instead of a backup")
+    retention_waiver(restore)
     restore.switch("--ignore-budget", "stop the services even if a disruption budget forbids it")
     restore.switch("-f --force -y --yes", "do not prompt before replacing data")
     text = "shell command that checks the data (default: x-backup.verify)"
@@ -94,4 +97,5 @@ def add_recover_command(service: Subparsers) -> None:
     recover.switch("--existing", "use the files on the old node, or on --node")
     recover.switch("--empty", "start without any data")
     recover.switch("--allow-empty", "let volumes that have no backup start empty")
+    retention_waiver(recover)
     recover.switch("-f --force -y --yes", "do not prompt for confirmation")

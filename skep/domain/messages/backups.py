@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import re
 
 from skep.domain.base import NodeId, Pairs, Struct, TaskId, lookup, redacted_repr
 from skep.domain.messages.peers import PeerLink
@@ -13,6 +14,9 @@ from skep.domain.rows.nodes import Node
 RESTIC_ATTRIBUTE = "backups.restic"
 """Whether restic is installed. Nodes without this attribute do not support backup jobs."""
 RESTIC_INSTALLED = "installed"
+
+OPERATION_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+"""The IDs that nodes accept, and use in directory names and restic tags."""
 
 JOB_HEARTBEAT_S = 5.0
 """The interval at which a node reports that a job is still running."""
@@ -40,20 +44,44 @@ class BackupAction(enum.Enum):
     """Save the volume's files as a snapshot."""
     SAVE_DUMP = "save-dump"
     """Run `command` in the task, and save its output as a snapshot."""
+    CHECK_SPACE = "check-space"
+    """Report whether the data to stage fits only if the volume's files are deleted first."""
     STAGE = "stage"
-    """Restore the snapshot next to the volume. Without a snapshot, stage an empty directory."""
+    """Stage the snapshot or the retained copy. Without either, stage an empty directory."""
+    STAGE_ARCHIVE = "stage-archive"
+    """Stage the tar archive in the job's input."""
     SWAP = "swap"
     """Replace the volume's files with the staged files, and set the previous files aside."""
     LOAD_DUMP = "load-dump"
     """Run `command` in the task, with the snapshot's dump as its input."""
     COMMIT = "commit"
-    """Delete the files that SWAP set aside."""
+    """Retain or delete the files that SWAP set aside."""
     REVERT = "revert"
     """Undo STAGE and SWAP, however far they got."""
     EXPORT_DUMP = "export-dump"
     """Run `command` in the task, and send its output as a `skep.domain.dumpfile`."""
     IMPORT_DUMP = "import-dump"
     """Run `command` in the task, with the dump in the job's input as its input."""
+    LIST_RETAINED = "list-retained"
+    """Report the retained copies that are on the disk."""
+    EXPORT_RETAINED = "export-retained"
+    """Send the retained copy as a tar archive."""
+    DELETE_RETAINED = "delete-retained"
+    """Delete the retained copy, if it exists."""
+
+    @property
+    def is_staging(self) -> bool:
+        """Whether the action prepares new files, and creates a missing volume for them."""
+        return self in (BackupAction.CHECK_SPACE, BackupAction.STAGE, BackupAction.STAGE_ARCHIVE)
+
+    @property
+    def is_for_retained_copies(self) -> bool:
+        """Whether the action leaves the volume alone, so that it can run alongside other jobs."""
+        return self in (
+            BackupAction.LIST_RETAINED,
+            BackupAction.EXPORT_RETAINED,
+            BackupAction.DELETE_RETAINED,
+        )
 
 
 class BackupJob(Struct, frozen=True, kw_only=True):
@@ -66,13 +94,11 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     driver: str = ""
     driver_options: Pairs = ()
     engine: str = ""
-    """The engine that has the volume. Only STAGE creates a missing volume."""
+    """The engine that has the volume. Only staging creates a missing volume."""
     is_confined: bool = False
     """Whether the job runs with a deployer's permissions."""
     copy: ExpectedCopy | None = None
     """If set, the job fails unless the node has this copy."""
-    subpath: str = ""
-    """For STAGE, the directory of the volume to replace. By default, it is the whole volume."""
     repository: Repository | None = None
     snapshot_id: str = ""
     """The snapshot to restore or, when saving, the latest good snapshot."""
@@ -88,10 +114,28 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """For SWAP, the paths that must not be seeded or populated, even if they are empty."""
     expects_files: bool = False
     """For SAVE_FILES, whether an empty volume is an error, because it used to have files."""
-    keep_previous: bool = False
-    """For COMMIT, whether to keep the previous files until the volume is removed."""
+    is_dump: bool = False
+    """For staging, whether a dump will be loaded after the swap."""
+    size_bytes: int = 0
+    """For staging, the size of the backup or archive, or 0 if it is unknown."""
+    discard_previous: bool = False
+    """For staging, whether to delete the volume's files first. No task may be using them."""
+    retain: bool = True
+    """Whether COMMIT retains the previous files, or REVERT the files that SWAP had put in place."""
+    retained_id: str = ""
+    """The `RetainedCopy.id` to stage, export or delete."""
+    measured_ids: tuple[str, ...] = ()
+    """For LIST_RETAINED, the copies whose size is not needed."""
     link: PeerLink | None = None
     """The connection to the node that stores `repository`."""
+
+
+class RetainedFiles(Struct, frozen=True, kw_only=True):
+    """A `RetainedCopy` as a node finds it. The ID of the volume's own directory is empty."""
+
+    id: str
+    size_bytes: int | None = None
+    """0 if there are no files, and None if there are files that were not measured."""
 
 
 class BackupResult(Struct, frozen=True, kw_only=True):
@@ -102,8 +146,10 @@ class BackupResult(Struct, frozen=True, kw_only=True):
     file_count: int = 0
     copy_id: str = ""
     """The ID of the copy that the job has read or written, if it is node-local."""
-    kept_path: str = ""
-    """For COMMIT, the directory on the node with the previous files, if any were kept."""
+    retained: tuple[RetainedFiles, ...] = ()
+    """The copy that COMMIT or REVERT has retained, or all copies for LIST_RETAINED."""
+    must_discard: bool = False
+    """For CHECK_SPACE, whether staging needs `discard_previous`."""
 
 
 FAILURE_OUTPUT_LIMIT = 2000

@@ -115,6 +115,12 @@ class VolumeRequest(Struct, frozen=True, kw_only=True):
     """For EXPORT, write the files even if the volume's service has a dump command."""
     is_dump: bool = False
     """For IMPORT, whether the input is an exported dump."""
+    size_bytes: int = 0
+    """For IMPORT, the size of the input, if it is known."""
+    no_retain: bool = False
+    """For IMPORT, delete the previous data; see `RestoreBackupRequest.no_retain`."""
+    retained: str = ""
+    """For EXPORT, the retained copy to write instead of the volume's current data."""
 
 
 class TransferStep(enum.Enum):
@@ -142,6 +148,8 @@ class VolumeTransfer(Struct, frozen=True, kw_only=True):
     """For CHECK, the required space."""
     overwrite: bool = False
     """For CHECK, whether existing files are acceptable."""
+    no_retain: bool = False
+    """Whether existing files are overwritten, rather than set aside before the first pass."""
 
 
 class VolumeJob(Struct, frozen=True, kw_only=True):
@@ -152,7 +160,7 @@ class VolumeJob(Struct, frozen=True, kw_only=True):
     driver: str = ""
     driver_options: Pairs = ()
     engine: str = ""
-    """If set, a missing volume is created first, for tasks of this engine."""
+    """For a transfer, the engine that stores the volume."""
     is_confined: bool = False
     """Whether the caller is a deployer. Deployers may not use engine volumes that grant host
     access.

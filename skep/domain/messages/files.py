@@ -140,6 +140,15 @@ class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
     labels: Pairs = ()
 
 
+class RemoveRetainedCopyRequest(Struct, frozen=True, kw_only=True):
+    """Deletes a retained copy of the volume `ref`."""
+
+    request_id: str
+    ref: str
+    copy: str
+    """The ID of the copy or, for an old copy, its node."""
+
+
 class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
     """Unblocks service slots that are waiting for a lost volume."""
 

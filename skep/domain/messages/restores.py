@@ -13,6 +13,8 @@ class RestoreBackupRequest(Struct, frozen=True, kw_only=True):
     volume: str
     backup: str = ""
     """The ID or a unique ID prefix of a backup. Defaults to the latest usable backup."""
+    retained: str = ""
+    """A retained copy to restore instead of a backup: its ID or, for an old copy, its node."""
     at_ns: int | None = None
     """Select the latest backup that was taken at or before this time."""
     slot: int | None = None
@@ -27,6 +29,10 @@ class RestoreBackupRequest(Struct, frozen=True, kw_only=True):
     node: str = ""
     """The node that receives the data."""
     ignore_budget: bool = False
+    no_retain: bool = False
+    """Delete the previous data instead of retaining it. If the disk may not have space for both,
+    it is deleted first, so that a failed restore cannot put it back.
+    """
     dry_run: bool = False
     """Validate the request and return the restore without starting it."""
 
@@ -41,6 +47,8 @@ class RecoverServiceRequest(Struct, frozen=True, kw_only=True):
     empty: tuple[str, ...] = ()
     """Names of the remaining volumes, which start empty."""
     node: str = ""
+    no_retain: bool = False
+    """Delete any files that the node has under the volumes' names, instead of retaining them."""
 
 
 class RecoveryChoice(Struct, frozen=True, kw_only=True):

@@ -125,6 +125,8 @@ class VolumeExport(Struct, frozen=True, kw_only=True):
     volume_id: str
     requested_node: str = ""
     """The node that the user has selected, if any."""
+    retained: str = ""
+    """The retained copy to send instead of the current data, if any."""
     files: bool = False
     """Send the files even if the volume's service has a dump command."""
     is_dump: bool = False

@@ -16,6 +16,8 @@ REPORTED_COPIES_LIMIT = 5000
 
 RETENTION_NS = 3 * 24 * 3600 * SECOND_NS
 """How long the data that a restore, import or move has replaced is retained."""
+RETAINED_COPIES_LIMIT = 100
+"""Maximum number of a volume's retained copies, which all take space in its row."""
 
 
 class CopyWriter(Struct, frozen=True, kw_only=True):
@@ -125,8 +127,6 @@ class RetainedCopy(Struct, frozen=True, kw_only=True):
     retained_at_ns: int
     id: str = ""
     """The ID of the operation that set the files aside."""
-    subpath: str = ""
-    """The directory of the volume that the files belong to, if they are not the whole volume."""
     size_bytes: int | None = None
     """The disk usage, once the node has measured it."""
     is_partial: bool = False

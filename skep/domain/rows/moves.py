@@ -13,6 +13,7 @@ class VolumeMove(Struct, frozen=True, kw_only=True):
     source_id: NodeId
     target_id: NodeId
     overwrite: bool = False
+    no_retain: bool = False
     ignore_budget: bool = False
     size_bytes: int = 0
     service_ids: tuple[ServiceId, ...] = ()
@@ -32,6 +33,7 @@ class Evacuation(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     ignore_budget: bool = False
     overwrite: bool = False
+    no_retain: bool = False
 
 
 class MoveVolumesRequest(Struct, frozen=True, kw_only=True):
@@ -46,15 +48,9 @@ class MoveVolumesRequest(Struct, frozen=True, kw_only=True):
     """Nodes to drain once their volumes have moved."""
     overwrite: bool = False
     """Whether to replace files that the target already has under a volume's name."""
+    no_retain: bool = False
+    """Whether to delete those files instead of retaining them."""
     ignore_budget: bool = False
-
-
-class RemoveOldCopyRequest(Struct, frozen=True, kw_only=True):
-    """Deletes the files that a move of the volume `ref` has left on `node`."""
-
-    request_id: str
-    ref: str
-    node: str
 
 
 class PlanDrainRequest(Struct, frozen=True, kw_only=True):

@@ -187,6 +187,8 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     """
     requested_at_ns: int = 0
     """Tells the deletions of one volume apart. A node can have several copies of it over time."""
+    spares_retained: bool = False
+    """Whether only an old copy is deleted, and not the copies that the node has set aside."""
     copy: ExpectedCopy | None = None
     """The recorded copy. The node deletes no other copy. Without a record, it deletes only a copy
     that Skep has used, or that is empty.

@@ -6,13 +6,14 @@ import enum
 
 from skep.domain.base import NodeId, Struct, VolumeId
 from skep.domain.rows.backups import SavedDump
+from skep.domain.rows.copies import RetainedCopy
 
 
 class RestoreTarget(enum.Enum):
     """The kind of volume that receives the data."""
 
     EXISTING = "existing"
-    """A volume with data, which is retained until the restore has succeeded."""
+    """A volume with data, which is put back if the restore fails."""
     LOST = "lost"
     """A volume that was lost with its node. It remains lost if the restore fails."""
     NEW = "new"
@@ -29,7 +30,13 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     volume_id: VolumeId
     """Its ID. Another volume may take the name while the restore is queued."""
     backup_id: str = ""
-    """The backup, or "" if a lost volume starts empty or the data is imported."""
+    """The backup, or "" if a lost volume starts empty or the data has another source."""
+    retained: RetainedCopy | None = None
+    """The retained copy to restore."""
+    is_archive: bool = False
+    """Whether the client uploads a tar archive."""
+    size_bytes: int = 0
+    """The size of the data, or 0 if it is unknown."""
     taken_at_ns: int = 0
     is_dump: bool = False
     """Whether there is any dump to load."""
@@ -44,19 +51,20 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     slot: int = 0
     replaces: str = ""
     """The volume of `service` in place of which the run mounts `volume`."""
-    subpath: str = ""
-    """The directory of `volume` that is replaced. By default, it is the whole volume."""
     lost_node: str = ""
     """For a lost volume, the name of the node that had this copy."""
     is_emptied: bool = False
     """For a lost volume that starts empty, whether the node has files to set aside first."""
     was_partial: bool = False
     """Whether an earlier, interrupted restore had left the previous files incomplete."""
+    discards_previous: bool = False
+    """Whether the data fits only after the previous files are deleted, as `no_retain` allows."""
 
     @property
     def has_data(self) -> bool:
-        """Whether the node has a backup to restore, a dump to load or files to set aside."""
-        return bool(self.backup_id) or self.is_dump or self.is_emptied
+        """Whether the node has files to restore or to set aside, or a dump to load."""
+        has_files = bool(self.backup_id or self.retained) or self.is_archive
+        return has_files or self.is_dump or self.is_emptied
 
     @property
     def is_dump_only(self) -> bool:
@@ -66,6 +74,8 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     @property
     def source(self) -> str:
         """A name for the origin of the data, for messages."""
+        if self.retained is not None:
+            return "the retained copy"
         return f"backup {self.backup_id}" if self.backup_id else "the imported file"
 
 
@@ -81,18 +91,22 @@ class Restore(Struct, frozen=True, kw_only=True):
     check: str = ""
     """For a verification, the shell command that checks the restored data."""
     ignore_budget: bool = False
+    no_retain: bool = False
+    """Whether the user has waived the retained copy of the previous data."""
     part_index: int = 0
     """The part that the current phase is working on."""
     dump_index: int = 0
     """The dump of that part that the current run loads."""
     is_swapped: bool = False
     """Whether the node may have started to replace files."""
+    is_activated: bool = False
+    """Whether services may have written to the restored data."""
     run_id: str = ""
     """The ID of the current one-off run."""
     load_command: str = ""
     """The shell command that loads the dump in the current run."""
     is_load_started: bool = False
-    """Whether the current run may have received part of its dump, which cannot be sent twice."""
+    """Whether part of the dump, or all of the archive, was sent. Neither can be sent again."""
     services: tuple[str, ...] = ()
     """Names of the services that are stopped or waiting because of the restore."""
     output: str = ""
@@ -100,8 +114,13 @@ class Restore(Struct, frozen=True, kw_only=True):
     unconfirmed: tuple[str, ...] = ()
     """The volume's services that were stopped, and have not been healthy with the restored data.
 
-    If any remain at the end, the previous files are kept.
+    If any remain at the end, the previous files never expire.
     """
+
+    @property
+    def discards_previous(self) -> bool:
+        """Whether previous files are deleted before the new data is written."""
+        return any(part.discards_previous for part in self.parts)
 
     @property
     def has_displaced_data(self) -> bool:

@@ -22,7 +22,6 @@ from skep.domain.messages.execution import (
     ExecOutput,
     ReleasePackage,
     TransferStep,
-    VolumeAction,
     VolumeJob,
 )
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE, StoreJob
@@ -68,7 +67,7 @@ _READS = (BackupAction.SAVE_FILES, BackupAction.SAVE_DUMP, BackupAction.EXPORT_D
 
 
 def stamp(name: str) -> int:
-    """Return the generation that the restore or archive with this name leaves in a volume."""
+    """Return the generation that the restore or import with this ID leaves in a volume."""
     return -1 - zlib.crc32(name.encode())
 
 
@@ -96,6 +95,7 @@ class Machines:
         self._cluster, self._world, self._is_calm = cluster, cluster.world, is_calm
         self._last_write: dict[str, int] = {}
         self._staged: dict[tuple[str, str], int] = {}
+        self._was_staged: set[tuple[str, str]] = set()
         self._out_of_service: set[str] = set()
         self._jobs = Counter[tuple[str, str, str]]()
         self._latest_jobs: dict[tuple[str, str], BackupJob] = {}
@@ -234,11 +234,7 @@ class Machines:
         transfer, clock = job.transfer, worker.agent.env.clock
         with self._working(worker, job.name):
             yield ExecOutput(data=b"0" if transfer else b"")
-            if transfer is None and job.action is VolumeAction.IMPORT:
-                archive = b"".join([chunk async for chunk in stdin]).decode()
-                await clock.sleep(JOB_S)
-                self._fill(worker, job.name, stamp(archive))
-            elif transfer is None:
+            if transfer is None:
                 await clock.sleep(JOB_S)
                 yield ExecOutput(data=self._read(worker, job.name).encode())
             elif transfer.step is TransferStep.RECEIVE and transfer.link is not None:
@@ -256,10 +252,13 @@ class Machines:
         self, worker: Worker, job: BackupJob | StoreJob, stdin: AsyncIterator[bytes]
     ) -> Outputs:
         assert isinstance(job, BackupJob), job
+        if job.action.is_for_retained_copies:
+            yield ExecOutput(problem="retained copies are not modeled")
+            return
         self._latest_jobs[worker.name, job.volume] = job
         with self._working(worker, job.volume, job.operation_id):
             yield ExecOutput()
-            if job.action is BackupAction.IMPORT_DUMP:
+            if job.action in (BackupAction.IMPORT_DUMP, BackupAction.STAGE_ARCHIVE):
                 assert [chunk async for chunk in stdin]
             await worker.agent.env.clock.sleep(JOB_S)
         if self._latest_jobs[worker.name, job.volume] is not job:
@@ -267,6 +266,10 @@ class Machines:
             return
         if job.task_id is not None and job.task_id not in worker.host.running():
             yield ExecOutput(problem="the task is not running")
+            return
+        key = job.operation_id, job.volume
+        if job.action is BackupAction.SWAP and key not in self._was_staged:
+            yield ExecOutput(problem="no files are staged for this restore")
             return
         name = self._read(worker, job.volume) if job.action in _READS else ""
         self._restore(worker, job)
@@ -276,9 +279,13 @@ class Machines:
 
     def _restore(self, worker: Worker, job: BackupJob) -> None:
         key, own = (job.operation_id, job.volume), stamp(job.operation_id)
+        if job.action.is_staging:
+            self._was_staged.add(key)
         match job.action:
             case BackupAction.STAGE:
                 self._staged[key] = own if job.snapshot_id else _INCOMPLETE
+            case BackupAction.STAGE_ARCHIVE:
+                self._staged[key] = own
             case BackupAction.SWAP if key in self._staged:
                 self._fill(worker, job.volume, self._staged.pop(key))
             case BackupAction.LOAD_DUMP | BackupAction.IMPORT_DUMP:

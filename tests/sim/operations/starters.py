@@ -153,7 +153,7 @@ async def _import(scene: Scene, target: Target) -> Started:
     operation = await _start_transfer(
         scene, lambda progress: scene.client.volumes.import_(target.volume, data, progress=progress)
     )
-    generation = stamp(operation.id if target.is_dumped else name)
+    generation = stamp(operation.id)
     return _replaces_data(scene, operation, target.volume, generation)
 
 

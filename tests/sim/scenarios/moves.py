@@ -61,7 +61,7 @@ async def move_storm(world: World) -> None:
                         for operation in await client.operations.list():
                             await client.operations.cancel(operation.id)
                     if rng.random() < 0.2:
-                        await client.moves.remove_old_copy(VOLUME, node)
+                        await client.volumes.remove_retained(VOLUME, node)
                     await client.moves.start(VOLUME, node, overwrite=True)
                 await asyncio.sleep(1.0)
 

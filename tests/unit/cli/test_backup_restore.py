@@ -10,10 +10,10 @@ from unittest import mock
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult, RetainedFiles
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.backups import Backup, BackupKind
-from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.copies import RETENTION_NS, RetainedCopy
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import (
     Operation,
@@ -51,15 +51,18 @@ class Nodes:
 
     def __init__(self) -> None:
         self.actions: list[str] = []
+        self.jobs: list[BackupJob] = []
+        self.must_discard = False
         self.failing: dict[str, Code] = {}
-        self.keeps_previous = False
 
     async def run_job(self, execs: object, node_id: str, job: BackupJob) -> BackupResult:
         self.actions.append(job.action.value)
-        self.keeps_previous = job.keep_previous
+        self.jobs.append(job)
         if job.action.value in self.failing:
             raise CallError(self.failing[job.action.value], "the disk failed")
-        return BackupResult()
+        is_last = job.action in (BackupAction.COMMIT, BackupAction.REVERT)
+        retained = (RetainedFiles(id=job.operation_id, size_bytes=2048),) * (is_last and job.retain)
+        return BackupResult(retained=retained, must_discard=self.must_discard)
 
 
 @pytest.fixture(autouse=True)
@@ -99,6 +102,10 @@ def list_restores(shell: Shell) -> list[Restore]:
     return [row.restore for row in shell.cluster.all(Operation) if row.restore]
 
 
+def list_expiries(shell: Shell) -> list[int | None]:
+    return [copy.remaining_ns for copy in get_volume(shell).retained_copies]
+
+
 def wait_for(shell: Shell, phase: OperationPhase) -> None:
     shell.cluster.wait_until(lambda: shell.cluster.all(Operation)[-1].phase is phase)
 
@@ -117,7 +124,7 @@ def test_restore_confirms_and_restarts_only_users_and_dependents(
     assert not shell.cluster.all(Operation)
     succeed(shell, "backup restore shop_data -y")
     assert nodes.actions == ["stage", "swap", "commit"]
-    assert not nodes.keeps_previous
+    assert list_expiries(shell) == [RETENTION_NS]
     counts = [len(shell.cluster.tasks(f"shop_{name}")) for name in ("db", "web", "tail")]
     assert counts == [2, 2, 1]
     assert "completed" in succeed(shell, "operation ls --all")
@@ -243,7 +250,7 @@ def test_previous_files_are_kept_if_the_service_is_stopped_before_it_is_healthy(
     wait_for(shell, OperationPhase.STARTING)
     succeed(shell, line)
     wait_for(shell, OperationPhase.COMPLETED)
-    assert nodes.keeps_previous
+    assert list_expiries(shell) == [None]
     assert "shop_db stopped before" in shell.cluster.all(Operation)[0].warning
 
 
@@ -309,7 +316,7 @@ def test_previous_files_are_kept_if_the_service_has_given_up(shell: Shell, nodes
     shell.cluster.wait_until(lambda: any(t.is_terminal for t in shell.cluster.tasks("reader")))
     succeed(shell, "backup restore shop_data -yd")
     wait_for(shell, OperationPhase.COMPLETED)
-    assert nodes.keeps_previous
+    assert list_expiries(shell) == [None]
 
 
 @pytest.mark.parametrize("flag", ["--to", "--preview", "--backup"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.rows.copies import RETENTION_NS
 from skep.domain.rows.operations import (
     OperationPhase,
 )
@@ -18,6 +19,7 @@ from tests.unit.cli.test_backup_restore import (
     get_volume,
     is_running,
     kill_database_node,
+    list_expiries,
     nodes,
     succeed,
     wait_for,
@@ -38,7 +40,7 @@ def test_a_restore_wakes_the_service_and_restarts_dependents(shell: Shell, nodes
     assert "restart shop_db, shop_web?" in fail(shell, "backup restore shop_data")
     succeed(shell, "backup restore shop_data -y")
     assert is_running(shell, "shop_db")
-    assert not nodes.keeps_previous
+    assert list_expiries(shell) == [RETENTION_NS]
     assert "woken by a restore" in succeed(shell, "service why shop_db")
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import stat
 import struct
 import subprocess
@@ -20,6 +21,8 @@ from skep.errors import Rejected
 from skep.runtime.beneath import Entry, walk_beneath
 
 SPARSE = "sparse"
+ALLOCATED, ENTRIES = "allocated=", "entries="
+"""The prefixes of the tags with the bytes and inodes that the files take on disk."""
 _OWNERS = "multiple-owners"
 _READ_ONLY_XATTRS = "read-only-xattrs"
 _LARGE_XATTRS = "large-xattrs"
@@ -57,6 +60,8 @@ class Inventory:
     entry_count: int = 0
     file_count: int = 0
     size_bytes: int = 0
+    allocated_bytes: int = 0
+    """The space that a restore needs, if it preserves holes."""
     tags: set[str] = field(default_factory=set)
     has_changes_in_period: bool = False
     """Whether some file last changed during the period that was passed to `scan`."""
@@ -75,6 +80,7 @@ def scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -
     for entry in walk_beneath(directory, is_excluded):
         status = entry.status
         inventory.entry_count += 1
+        inventory.allocated_bytes += _estimate_allocation(status)
         if stat.S_ISSOCK(status.st_mode):
             continue
         with contextlib.suppress(FileNotFoundError):
@@ -89,7 +95,27 @@ def scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -
             inventory.has_changes_in_period |= status.st_ctime_ns in period_ns
             if status.st_size - status.st_blocks * 512 >= _HOLE_BYTES:
                 inventory.tags.add(SPARSE)
+    inventory.tags |= {
+        f"{ALLOCATED}{inventory.allocated_bytes}",
+        f"{ENTRIES}{inventory.entry_count}",
+    }
     return inventory
+
+
+def read_count(tags: Collection[str], prefix: str) -> int:
+    """Return the number in the tag with a prefix, or 0 if there is none."""
+    matches = (re.fullmatch(f"{prefix}([0-9]{{1,18}})", tag) for tag in tags)
+    return max((int(match[1]) for match in matches if match), default=0)
+
+
+def _estimate_allocation(status: os.stat_result) -> int:
+    used_bytes = status.st_blocks * 512
+    if not stat.S_ISREG(status.st_mode):
+        return used_bytes
+    # The target may not compress or inline files, as this file system may do.
+    if status.st_size - used_bytes < _HOLE_BYTES:
+        used_bytes = status.st_size + -status.st_size % _BLOCK_BYTES
+    return used_bytes // max(status.st_nlink, 1)
 
 
 def check_support(directory: str, tags: Collection[str], version: tuple[int, ...]) -> None:

@@ -13,12 +13,14 @@ import contextlib
 import os
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from skep.domain.messages.backups import BackupResult
 from skep.errors import Rejected
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
 from skep.runtime.beneath import open_beneath
+from skep.runtime.space import SpaceGuard
 from skep.worker.backups.adapters import attributes, mounts, omissions
 from skep.worker.backups.adapters.protocol import HelperRequest
 from skep.worker.backups.adapters.staging import Workspace
@@ -68,40 +70,45 @@ async def save(request: HelperRequest, workspace: Workspace) -> BackupResult:
     )
 
 
-async def stage(request: HelperRequest, workspace: Workspace) -> None:
-    """Stage the job's snapshot. Raises ResticError, Rejected or OSError on failure."""
-    job = request.job
-    if workspace.is_in_volume and not job.snapshot_id:
-        raise Rejected(
-            "it is a mount point, so its files cannot be set aside while a dump is loaded; restore "
-            "into a new volume instead"
-        )
-    if not (directory := workspace.start_staging(job.operation_id, job.snapshot_id)):
-        return
-    try:
-        if job.snapshot_id:
-            restic = _create_restic(request, directory, writable=True)
-            await _extract(restic, job.snapshot_id, directory)
-            for name in os.listdir(directory) if job.emptied_paths else ():
-                with open_beneath(directory, name) as volume:
-                    omissions.truncate_files(job, volume)
-        workspace.finish_staging(job.operation_id, job.snapshot_id)
-    except BaseException:
-        # The files may have filled the disk that running tasks need.
-        with contextlib.suppress(OSError):
-            workspace.revert(job.operation_id)
-        raise
+class Snapshot(NamedTuple):
+    """A snapshot that this node can extract, and the space that this needs."""
+
+    restic: Restic
+    size_bytes: int
+    inodes: int
+    is_sparse: bool
+    can_skip_holes: bool
 
 
-async def _extract(restic: Restic, snapshot_id: str, directory: str) -> None:
-    version = await restic.version()
-    can_skip_holes = version >= (0, 15)
+async def inspect(request: HelperRequest, directory: str) -> Snapshot:
+    """Prepare to extract the job's snapshot. Raises ResticError, Rejected or OSError on failure."""
+    restic = _create_restic(request, directory, writable=True)
+    version, snapshots = await restic.version(), await restic.snapshots(request.job.snapshot_id)
+    if not snapshots:
+        # Unlike listing the snapshot, reading it fails with the cause.
+        await restic.read_back(request.job.snapshot_id)
+        raise Rejected("the snapshot's tags could not be read; try again")
+    tags = snapshots[0].tags
+    attributes.check_support(directory, tags, version)
+    is_sparse, can_skip_holes = attributes.SPARSE in tags, version >= (0, 15)
+    size_bytes = attributes.read_count(tags, attributes.ALLOCATED) or request.job.size_bytes
+    if request.job.is_dump or (is_sparse and not can_skip_holes):
+        size_bytes = max(size_bytes, request.job.size_bytes)
+    inodes = attributes.read_count(tags, attributes.ENTRIES)
+    return Snapshot(restic, size_bytes, inodes, is_sparse, can_skip_holes)
+
+
+async def extract(request: HelperRequest, snapshot: Snapshot, guard: SpaceGuard) -> None:
+    """Extract the job's snapshot into the guarded directory. Raises the errors of `inspect`."""
+    job, restic, directory = request.job, snapshot.restic, guard.directory
     target = mounts.DATA if restic.root else _resolve(directory)
-    restoring = asyncio.create_task(restic.restore(snapshot_id, target, sparse=can_skip_holes))
+
+    async def restore() -> None:
+        async with guard.watch():
+            await restic.restore(job.snapshot_id, target, sparse=snapshot.can_skip_holes)
+
+    restoring = asyncio.create_task(restore())
     try:
-        snapshots = await restic.snapshots(snapshot_id)
-        tags = snapshots[0].tags if snapshots else ()
-        attributes.check_support(directory, tags, version)
         # Writing to disk during the download shortens the final sync.
         while not (await asyncio.wait((restoring,), timeout=_SYNC_PERIOD_S))[0]:
             await asyncio.to_thread(mounts.sync_filesystem, directory)
@@ -109,10 +116,11 @@ async def _extract(restic: Restic, snapshot_id: str, directory: str) -> None:
     finally:
         restoring.cancel()
         await asyncio.gather(restoring, return_exceptions=True)
-    if not snapshots:
-        raise Rejected("the snapshot's tags could not be read; try again")
-    if attributes.SPARSE in tags and not can_skip_holes:
+    if snapshot.is_sparse and not snapshot.can_skip_holes:
         attributes.dig_holes(directory)
+    for name in os.listdir(directory) if job.emptied_paths else ():
+        with open_beneath(directory, name) as volume:
+            omissions.truncate_files(job, volume)
 
 
 def _create_restic(request: HelperRequest, directory: str, *, writable: bool) -> Restic:

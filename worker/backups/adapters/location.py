@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from typing import TYPE_CHECKING
 
-from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.backups import BackupJob
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL, SHARED
 from skep.errors import Rejected
@@ -41,7 +42,7 @@ class VolumeLocator:
         is_external = not is_local and job.driver != SHARED
         if job.driver == SHARED and not self._storage.places.shared:
             raise Rejected(f"volume {job.volume}: {driver.ready()}")
-        if is_external and job.action is BackupAction.STAGE:
+        if is_external and job.action.is_staging:
             await self._work.in_thread(driver.create, volume)
         source = await self._work.in_thread(driver.mount, volume)
         if is_local and await self._find_engine(job, source) != PROCESS:
@@ -61,7 +62,7 @@ class VolumeLocator:
             raise Rejected(f"volume {job.volume}: the Docker engine is not available on this node")
         # The engine mounts such a volume only while a container uses it.
         is_external = job.driver not in ("", LOCAL) or await docker.is_admin_volume(job.volume)
-        if job.action is BackupAction.STAGE:
+        if job.action.is_staging:
             if is_external:
                 raise Rejected(
                     f"cannot restore volume {job.volume} in place: only the Docker engine can "
@@ -69,9 +70,10 @@ class VolumeLocator:
                 )
             await docker.create_volume(job.volume)
         directory = await docker.get_volume_directory(job.volume, is_confined=job.is_confined)
-        if not directory:
+        if not (directory or job.action.is_for_retained_copies):
             return None
-        return self._describe(job, MountSource(directory), is_external=is_external)
+        location = self._describe(job, MountSource(directory), is_external=is_external)
+        return dataclasses.replace(location, engine_root=await docker.get_data_root())
 
     def _describe(self, job: BackupJob, source: MountSource, *, is_external: bool) -> Location:
         places = self._storage.places
@@ -79,5 +81,6 @@ class VolumeLocator:
             source=source,
             shared_directory=places.shared,
             state_directory=str(backup_state_directory(places, job.volume)),
+            reservations_directory=os.path.abspath(f"{places.own}/space-reservations"),
             is_external=is_external,
         )

@@ -27,6 +27,8 @@ MODE = 0o755
 # A volume is renamed before it is deleted, so that no task sees it partly deleted.
 _REMOVED = ".removed-"
 RESTORE_WORKSPACE = ".skep-restore"
+ENGINE_RETENTION = "skep-retained"
+"""The directory in an engine's data root that holds the retained copies of its volumes."""
 
 
 class DirectoryDriver:
@@ -98,6 +100,21 @@ def restore_workspace(name: str) -> str:
     """Return the name of the sibling directory in which restores of directory `name` are staged."""
     # The name may already have the maximum length.
     return f"{RESTORE_WORKSPACE}-{name[:50]}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:32]}"
+
+
+def has_workspace(volume: Path) -> bool:
+    """Return whether a workspace is in or next to a volume's directory."""
+    sibling = volume.with_name(restore_workspace(volume.name))
+    return os.path.lexists(sibling) or os.path.lexists(volume / RESTORE_WORKSPACE)
+
+
+def delete_files(volume: Path, keep_directory: bool = False) -> None:
+    """Delete a local volume's files, but not its workspace. Raises OSError on failure."""
+    with contextlib.suppress(FileNotFoundError):
+        for name in set(os.listdir(volume)) - {RESTORE_WORKSPACE}:
+            delete(volume / name)
+        if not (keep_directory or os.listdir(volume) or os.path.ismount(volume)):
+            volume.rmdir()
 
 
 def backup_state_directory(places: DriverPlaces, volume_name: str) -> Path:

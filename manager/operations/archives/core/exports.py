@@ -9,6 +9,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
 from skep.domain.rows.backups import BackupRun, VolumeExport
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import (
@@ -34,6 +35,7 @@ from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
 from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.retained import find_retained, require_holder
 from skep.manager.workloads.resources.core.volume_access import choose_node
 
 PHASES = tuple(phase for phase in steps.PHASES if phase is not OperationPhase.CHECKING)
@@ -49,6 +51,7 @@ class Source(NamedTuple):
     node: Node
     copy: VolumeCopy | None
     """Absent if no service uses the files, for example in an old copy."""
+    retained: RetainedCopy | None = None
 
     @property
     def is_dump(self) -> bool:
@@ -59,7 +62,12 @@ class Source(NamedTuple):
 def start_export(tx: Transaction, request: VolumeRequest, operation_id: str, new_id: NewId) -> None:
     """Create an export. Raises CallError if it cannot work, or the caller may not start it."""
     volume = find(tx, Volume, request.volume)
-    export = VolumeExport(volume_id=volume.id, requested_node=request.node, files=request.files)
+    export = VolumeExport(
+        volume_id=volume.id,
+        requested_node=request.node,
+        files=request.files,
+        retained=request.retained,
+    )
     operation = Operation(
         id=operation_id,
         kind=OperationKind.EXPORT,
@@ -89,6 +97,9 @@ def get_export(run: BackupRun) -> VolumeExport:
 def select_source(view: View, export: VolumeExport, is_connected: IsConnected) -> Source:
     """Return the files to export. Raises CallError if no ready node has them."""
     volume = find(view, Volume, export.volume_id)
+    if export.retained:
+        copy = find_retained(view, volume, export.retained)
+        return Source(volume, require_holder(view, volume, copy), None, copy)
     request = VolumeRequest(
         volume=volume.id, action=VolumeAction.EXPORT, node=export.requested_node
     )
@@ -98,7 +109,7 @@ def select_source(view: View, export: VolumeExport, is_connected: IsConnected) -
 
 def find_copy(view: View, export: VolumeExport, node_id: NodeId | None) -> VolumeCopy | None:
     """Return the copy that services use on a node, with the `x-backup` that applies."""
-    volume = view.get(Volume, export.volume_id)
+    volume = None if export.retained else view.get(Volume, export.volume_id)
     copy = None if volume is None else Coverage(view).find_copy(volume, node_id)
     if copy is None or not copy.spec.dump:
         return copy
@@ -145,6 +156,8 @@ def _check_hooks(view: View, copy: VolumeCopy) -> None:
 
 
 def _check_complete(source: Source) -> None:
+    if source.retained is not None:
+        return
     if reason := incomplete_reason(source.volume, source.node.id):
         raise failed_precondition(reason)
 
@@ -162,11 +175,10 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
         layout = sources.find_layout(tx, copy)
         reason = "the files are exported instead of a dump, which covers only part of the volume"
         step.write(warning=layout.problem or (reason if layout.dumps else ""))
-    if (old_copy := source.volume.old_copy_on(source.node.id)) and old_copy.is_partial:
+    if (old := source.retained or source.volume.old_copy_on(source.node.id)) and old.is_partial:
         step.write(
             warning=f"the copy on {source.node.name} is incomplete, because a move, restore or "
-            "import was interrupted; files that it had replaced are in a directory named "
-            ".skep-restore-* next to the volume's directory"
+            "import was interrupted"
         )
 
 

@@ -1,27 +1,23 @@
-"""The writes of the Control service that start moves, and delete old copies."""
+"""The writes of the Control service that start moves."""
 
 from __future__ import annotations
 
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.control import RemoveResponse
 from skep.domain.rows.moves import (
     Evacuation,
     MoveVolumesRequest,
-    RemoveOldCopyRequest,
     VolumeMove,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import ListOperationsResponse, Operation, OperationKind
-from skep.errors import CallError, Code, invalid_field
+from skep.errors import CallError, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, create, list_states
 from skep.manager.operations.moves.core import creation, evacuation, planning
-from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.volumes import delete_old_copy
 
 
 def move_volumes(
@@ -73,7 +69,10 @@ def _evacuate(tx: Transaction, request: MoveVolumesRequest, new_id: NewId) -> li
     operations = []
     for node in nodes.values():
         state = Evacuation(
-            node_id=node.id, overwrite=request.overwrite, ignore_budget=request.ignore_budget
+            node_id=node.id,
+            overwrite=request.overwrite,
+            no_retain=request.no_retain,
+            ignore_budget=request.ignore_budget,
         )
         moves = creation.list_needed_moves(tx, node, state)
         if not (moves or claims.is_taken(tx, claims.on_node(node.id, exclusive=True))):
@@ -99,18 +98,3 @@ def _choose_target(tx: Transaction, move: VolumeMove, excluded: set[NodeId]) -> 
             f"{error.message}. Nothing was moved or drained; to leave this data in place, move the "
             "other volumes with 'skep volume move', and then drain"
         ) from None
-
-
-def remove_old_copy(tx: Transaction, request: RemoveOldCopyRequest) -> RemoveResponse:
-    """Schedule the deletion of the files that a move has left on a node.
-
-    Raises:
-        CallError: There is no such copy, or an operation has locked the volume.
-    """
-    volume, node = find(tx, Volume, request.ref), find(tx, Node, request.node)
-    if reason := locked_reason(volume):
-        raise failed_precondition(reason)
-    if (copy := volume.old_copy_on(node.id)) is None:
-        raise CallError(Code.NOT_FOUND, f"volume {volume.name} has no old copy on node {node.name}")
-    delete_old_copy(tx, volume, copy)
-    return RemoveResponse(id=volume.id, name=volume.name, nodes=(node.id,))

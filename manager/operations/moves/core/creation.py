@@ -30,6 +30,7 @@ def build_move(
         source_id=source_id,
         target_id=NodeId(""),
         overwrite=request.overwrite,
+        no_retain=request.no_retain,
         ignore_budget=request.ignore_budget,
     )
 

@@ -26,6 +26,7 @@ from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.volumes.copies import with_moved_copy
 from skep.manager.orchestration.volumes.restores import unusable_reason
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.retained import why_cannot_retain
 
 
 def locations_on(volume: Volume, node_id: NodeId) -> list[VolumeLocation]:
@@ -152,9 +153,9 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
     if copy is not None and not (copy.is_partial or move.overwrite):
         return (
             f"node {target.name} has an old copy of {name}; replace it with --overwrite, or delete "
-            f"it: skep volume rm {name} --old-copy {target.name}"
+            f"it: skep volume rm {name} --retained {target.name}"
         )
-    return ""
+    return why_cannot_retain(volume) if move.overwrite and not move.no_retain else ""
 
 
 def _list_requirements(view: View, move: VolumeMove) -> Iterator[TaskRequirements]:

@@ -13,7 +13,7 @@ from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task, TaskRole
+from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationClaim, OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.explain.conditions import explain_status
@@ -28,6 +28,7 @@ from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.retained import set_expiry, with_retained
 from skep.manager.workloads.resources.core.volumes import delete_old_copy
 
 PHASES = (
@@ -91,6 +92,22 @@ def find_job(step: Step[VolumeMove]) -> OperationPhase | None:
     return step.phase if step.phase in _JOB_PHASES else None
 
 
+def record_replaced(step: Step[VolumeMove], name: str, size_bytes: int) -> None:
+    """Record that the target is about to set aside the files that it has under a volume's name."""
+    tx, move = step.tx, step.state
+    volume = find(tx, Volume, name)
+    old_copy = volume.old_copy_on(move.target_id)
+    copy = RetainedCopy(
+        id=step.id,
+        node_id=move.target_id,
+        engine=dict(move.volumes)[name],
+        retained_at_ns=tx.now_ns,
+        size_bytes=size_bytes,
+        is_partial=old_copy is not None and old_copy.is_partial,
+    )
+    tx.update(with_retained(volume, set_expiry(copy, tx.now_ns, expires=True)))
+
+
 def finish_job(step: Step[VolumeMove], size_bytes: int) -> None:
     """Continue after the nodes have done the work of the CHECKING, COPYING or SYNCING phase."""
     step.update(size_bytes=size_bytes)
@@ -119,6 +136,10 @@ def fail(step: Step[VolumeMove], reason: str) -> None:
         copy = volume.old_copy_on(move.target_id)
         if copy is not None and copy.is_partial:
             delete_old_copy(tx, volume, copy)
+    for volume in planning.list_volumes(tx, move):
+        # Nothing has taken the place of the files that the target has set aside.
+        for copy in (row for row in volume.retained_copies if row.id == step.id):
+            tx.update(with_retained(volume, set_expiry(copy, tx.now_ns, expires=copy.is_partial)))
     step.finish(f"the data was not moved: {reason}")
 
 

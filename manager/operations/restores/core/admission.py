@@ -23,7 +23,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, create
-from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.mounts import check_replaceable
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.workloads.resources.core import holds
@@ -120,11 +120,13 @@ def _list_claims(step: Step[Restore]) -> list[OperationClaim]:
     node_ids: list[NodeId | None] = [restore.node_id]
     is_loaded = phase is OperationPhase.STARTING or phase in _CLEANUP_PHASES
     # Files are staged again if another operation has borrowed the volume while services stopped.
-    is_staged = is_loaded or restore.is_swapped
+    is_staged = is_loaded or (restore.is_swapped and not restore.discards_previous)
     for part in restore.parts:
         backup, volume = view.get(Backup, part.backup_id), view.get(Volume, part.volume_id)
         if backup is not None and not (is_loaded if part.is_dump else is_staged):
             node_ids.append(backup.repository.node_id)
+        if part.retained is not None and not is_staged:
+            node_ids.append(part.retained.node_id if volume and volume.is_per_node else None)
         if volume and volume.driver == SHARED and (pool := view.get(StoragePool, POOL_ID)):
             node_ids += (brick.node_id for brick in pool.bricks)
     is_stopping = phase is OperationPhase.REVERTING and restore.has_displaced_data
@@ -140,6 +142,7 @@ def _revalidate(step: Step[Restore]) -> None:
     restore = step.state
     for part in restore.parts:
         volume = get_volume(step.tx, part)
+        retained.check_source(step.tx, volume, part)
         if restore.target is RestoreTarget.LOST:
             if not any(lost.node_name == part.lost_node for lost in volume.lost):
                 raise failed_precondition(f"volume {part.volume} has been recovered in another way")

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from skep.domain.base import replace
+from skep.domain.messages.backups import RetainedFiles
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.operations import OperationPhase, OperationWait
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.explain.text import short_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import record_restore, record_succession
 from skep.manager.operations.core.step import TEXT_LIMIT, Step
-from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.admission import drop_claims
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.startup import get_held_node
@@ -87,7 +89,7 @@ def activate(step: Step[Restore]) -> None:
             volume = replace(volume, lost=tuple(at for at in volume.lost if at not in resolved))
         elif restore.target is RestoreTarget.NEW and not volume.driver:
             slots = [(part.service, part.slot)]
-        if slots and (part.backup_id or part.is_dump):
+        if slots and part.has_data and not part.is_emptied:
             volume = with_new_copy(volume, restore.node_id, part.engine)
         elif slots:
             # An empty volume may not exist until its first task creates it.
@@ -101,17 +103,22 @@ def activate(step: Step[Restore]) -> None:
         others = {place.node_id for place in volume.locations} - {restore.node_id}
         partial = tuple(node_id for node_id in volume.partly_restored_on if node_id in others)
         # An interrupted restore may have left the files on a lost node incomplete.
-        retained = (
+        copies = (
             replace(copy, is_partial=True)
             if not copy.id and copy.node_id in volume.partly_restored_on
             else copy
-            for copy in volume.without_old_copy(restore.node_id)
+            for copy in volume.retained_copies
+        )
+        # The swap has set this node's old copy aside.
+        copies = (
+            copy if copy.id or copy.node_id != restore.node_id else replace(copy, id=step.id)
+            for copy in copies
         )
         volume = replace(
             volume,
             locations=(*volume.locations, *places),
             partly_restored_on=partial,
-            retained_copies=tuple(retained),
+            retained_copies=tuple(copies),
         )
         tx.update(volume)
         backup = tx.get(Backup, part.backup_id)
@@ -119,6 +126,7 @@ def activate(step: Step[Restore]) -> None:
             record_restore(tx, backup, volume, restore.node_id)
         elif backup is not None:
             record_succession(tx, backup, volume)
+    step.update(is_activated=True)
     holds.release(tx, step.id)
 
 
@@ -139,7 +147,7 @@ def cancel(step: Step[Restore], force: bool) -> None:
     """Revert a restore. `force` ends it at once if its node is down, or it was already reverting.
 
     Raises:
-        CallError: The restore has succeeded, and its node is deleting the previous data.
+        CallError: The restore has succeeded, and its node is cleaning up.
     """
     phase, is_down = step.phase, is_node_down(step.tx, step.state)
     if phase is OperationPhase.COMMITTING:
@@ -158,6 +166,11 @@ def cancel(step: Step[Restore], force: bool) -> None:
 
 def abandon(step: Step[Restore], reason: str) -> None:
     """Finish a restore that its node has not cleaned up. No task will use incomplete files."""
+    restore = step.state
+    if restore.is_swapped and restore.target is not RestoreTarget.SCRATCH:
+        # The record is dropped if the node does not find the files.
+        for part in restore.parts[restore.part_index :]:
+            retained.record(step, part, RetainedFiles(id=step.id))
     if step.operation.error and step.state.has_displaced_data:
         _mark_partial(step.tx, step.state, step.state.parts[0])
         warn(step, f"the previous data was not put back, so restore the volume again: {reason}")
@@ -210,7 +223,17 @@ def _describe_data(step: Step[Restore]) -> str:
         is_lost = any(lost.node_name == part.lost_node for lost in volume.lost)
         return "the data is still marked as lost" if is_lost else ""
     is_in_place = volume and not volume.lost and restore.target is RestoreTarget.EXISTING
-    return f"{part.volume} has its previous data" if is_in_place else ""
+    if volume is None or not is_in_place:
+        return ""
+    if restore.is_swapped and restore.discards_previous:
+        return f"--no-retain gave up the previous data of {part.volume}, so restore it again"
+    text = f"{part.volume} has its previous data"
+    if any(copy.id == step.id for copy in volume.retained_copies):
+        text += (
+            "; the restored files are retained with what was written to them, and to bring them "
+            f"back: skep backup restore {part.volume} --retained {short_id(step.id)}"
+        )
+    return text
 
 
 def _mark_partial(tx: Transaction, restore: Restore, part: RestorePart) -> None:

@@ -110,6 +110,7 @@ def _select_best(
     source = tx.named(Volume, part.replaces)
     holders = {place.node_id for place in source.locations} if source else set()
     holders.update(node.id for node in candidates if node.name == part.lost_node)
+    holders = {part.retained.node_id} if part.retained is not None else holders
     own, replicas = _find_service_nodes(tx, restore, others)
 
     def rank(node: Node) -> tuple[bool, bool, bool, int, str]:

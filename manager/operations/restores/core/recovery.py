@@ -91,7 +91,9 @@ def recover_service(
         for copy, backup in sources
         if backup is None and _must_empty(tx, copy, request.node, findings)
     ]
-    return launch(start_restore(tx, sources, new_id, occupied=occupied), request.node)
+    step = start_restore(tx, sources, new_id, occupied=occupied)
+    step.update(no_retain=request.no_retain)
+    return launch(step, request.node)
 
 
 def _must_empty(view: View, copy: StrandedCopy, node_ref: str, findings: Findings) -> bool:

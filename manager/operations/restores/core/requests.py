@@ -19,7 +19,7 @@ from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step, list_states
-from skep.manager.operations.restores.core import admission, lost, outcomes, startup
+from skep.manager.operations.restores.core import admission, lost, outcomes, retained, startup
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.operations.restores.core.selection import build_part, count_copies, select_backup
 from skep.manager.operations.restores.core.steps import check_holds
@@ -28,6 +28,7 @@ from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.ownership import Owners, denied, describe_limits
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.retained import why_cannot_retain
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
 # Active restores per deployer. Each takes a stream, and disk space that no quota covers.
@@ -45,10 +46,16 @@ def restore_backup(tx: Transaction, request: RestoreBackupRequest, new_id: NewId
     """
     _check_request(request)
     user = permissions.limited_user(tx, tx.caller)
-    backup = select_backup(tx, _find_series(tx, request, user), request)
     attempt = Transaction(tx, tx.now_ns)
     attempt.caller = tx.caller
-    operation = launch(_create(attempt, request, backup, new_id), request.node)
+    if request.retained:
+        step = admission.enqueue(attempt, new_id(), retained.plan_restore(tx, request), new_id)
+        step.update(ignore_budget=request.ignore_budget)
+    else:
+        backup = select_backup(tx, _find_series(tx, request, user), request)
+        step = _create(attempt, request, backup, new_id)
+    step.update(no_retain=request.no_retain)
+    operation = launch(step, request.node)
     if not request.dry_run:
         tx.merge(attempt)
     return operation
@@ -67,6 +74,9 @@ def launch(step: Step[Restore], node: str) -> Operation:
             raise failed_precondition(
                 f"{author} already has {ACTIVE_LIMIT} active restores; wait for one to finish"
             )
+    for part in () if step.state.no_retain else step.state.parts:
+        if reason := why_cannot_retain(get_volume(tx, part)):
+            raise failed_precondition(reason)
     for row, other in active:
         if names := _find_duplicates(tx, step.state, row, other):
             raise failed_precondition(
@@ -116,6 +126,9 @@ def _check_request(request: RestoreBackupRequest) -> None:
         raise invalid_field("volume", "is required")
     if sum(map(bool, (request.to, request.preview, request.verify))) > 1:
         raise invalid_field("to", "specify only one of a new volume, a preview or a verification")
+    selectors = request.backup, request.to, request.preview, request.verify
+    if request.retained and (any(selectors) or (request.at_ns, request.slot) != (None, None)):
+        raise invalid_field("retained", "a retained copy can be restored only in place, by its ID")
     if request.backup and request.at_ns is not None:
         raise invalid_field("backup", "specify either a backup ID or a time, not both")
     if request.check and not request.verify:

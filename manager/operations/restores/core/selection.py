@@ -107,6 +107,7 @@ def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]
         taken_at_ns=backup.taken_at_ns,
         is_dump=backup.kind in (BackupKind.DUMP, BackupKind.MIXED),
         dumps=backup.dumps,
+        size_bytes=backup.size_bytes,
         anomaly=describe_anomaly(view, backup),
         is_possibly_inconsistent=backup.is_possibly_inconsistent,
         engine=service.spec.task.engine if service else next(engines, _default_engine(view)),

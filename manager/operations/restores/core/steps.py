@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.backups import RetainedFiles
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
@@ -22,7 +23,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import mark_damaged
 from skep.manager.operations.core.step import TEXT_LIMIT, Step, list_states
-from skep.manager.operations.restores.core import admission, outcomes, runs, startup
+from skep.manager.operations.restores.core import admission, outcomes, retained, runs, startup
 from skep.manager.operations.restores.core.outcomes import enter, is_node_down
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.workloads.authorization.core import permissions
@@ -79,7 +80,9 @@ class JobResult(NamedTuple):
     is_corrupt: bool = False
     """Whether the node reports that the backup is corrupt."""
     output: str = ""
-    warning: str = ""
+    must_discard: bool = False
+    """Whether nothing was staged, because the previous files must be deleted first."""
+    retained: RetainedFiles | None = None
 
 
 def advance(step: Step[Restore]) -> None:
@@ -126,7 +129,6 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
     """Store the result of the current job."""
     restore = step.state
     step.update(output=(restore.output + result.output)[-TEXT_LIMIT:])
-    outcomes.warn(step, result.warning)
     if result.is_corrupt:
         mark_damaged(step.tx, restore.parts[restore.part_index].backup_id)
     if result.is_interrupted:
@@ -134,7 +136,12 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
     elif result.error:
         fail(step, result.error)
     elif step.phase in _FILE_PHASES:
-        step.update(part_index=restore.part_index + 1)
+        parts, index = list(restore.parts), restore.part_index
+        if step.phase in _CLEANUP_PHASES:
+            retained.record(step, parts[index], result.retained)
+        elif result.must_discard and restore.no_retain:
+            parts[index] = replace(parts[index], discards_previous=True)
+        step.update(parts=tuple(parts), part_index=index + 1)
         _wait(step, None)
     elif step.phase is OperationPhase.LOADING and restore.check and not _has_dumps_left(restore):
         enter(step, OperationPhase.CHECKING, restore.part_index)
@@ -191,10 +198,14 @@ def _is_overdue(step: Step[Restore]) -> bool:
 
 
 def _can_download(step: Step[Restore]) -> bool:
+    if not step.state.parts[0].backup_id:
+        return True
     staging = sorted(
         (row.phase_started_at_ns, row.id)
         for row, other in list_states(step.tx, Restore)
-        if row.phase is OperationPhase.STAGING and other.node_id == step.state.node_id
+        if row.phase is OperationPhase.STAGING
+        and other.node_id == step.state.node_id
+        and other.parts[0].backup_id
     )
     return any(operation_id == step.id for _, operation_id in staging[:DOWNLOADS_LIMIT])
 
@@ -261,6 +272,7 @@ def _await_stop(step: Step[Restore]) -> None:
         if is_in_place:
             partial = volume.partly_restored_on
             was_partial = restore.node_id in partial if volume.locations else bool(partial)
+            was_partial |= restore.discards_previous
             step.update(parts=(replace(restore.parts[0], was_partial=was_partial),))
         step.update(is_swapped=True)
         enter(step, OperationPhase.SWAPPING)
@@ -289,8 +301,8 @@ def _start_next_run(step: Step[Restore], first: int) -> None:
             return
     if restore.target is not RestoreTarget.SCRATCH:
         outcomes.activate(step)
-    is_in_place = restore.target is RestoreTarget.EXISTING
-    enter(step, OperationPhase.STARTING if is_in_place else OperationPhase.COMMITTING)
+    can_revert = restore.target is RestoreTarget.EXISTING and not restore.discards_previous
+    enter(step, OperationPhase.STARTING if can_revert else OperationPhase.COMMITTING)
 
 
 def _watch_run(step: Step[Restore]) -> None:

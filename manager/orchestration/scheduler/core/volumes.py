@@ -116,7 +116,7 @@ class VolumeLocations:
                 excluded[node_id] = locked_reason(volume)
             elif volume and volume.old_copy_on(node_id):
                 node = self._loads[node_id].node.name
-                command = f"skep volume rm {name} --old-copy {node}"
+                command = f"skep volume rm {name} --retained {node}"
                 excluded[node_id] = f"node {node} has an outdated copy; to delete it: {command}"
         return excluded
 

@@ -171,6 +171,8 @@ def _new_volume(view: View, request: CreateVolumeRequest) -> Iterator[Object]:
 
 def _restored(view: View, request: RestoreBackupRequest) -> Iterable[Object]:
     """Return the volume or preview. Backups of a removed volume are filtered by their stack."""
+    if request.retained:
+        return (find(view, Volume, request.volume),)
     volume = view.named(Volume, request.volume)
     if volume is None:
         return ()
@@ -258,6 +260,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RecoverService": _by_ref(Service),
         "CreateVolume": _new_volume,
         "RemoveVolume": _by_ref(Volume),
+        "RemoveRetainedCopy": _by_ref(Volume),
         "RenewVolume": _by_ref(Volume),
         "RunBackup": _backed_up,
         "RemoveBackup": _by_ref(Backup),

@@ -172,7 +172,8 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     tx.remove(Volume, row.id)
     if row.is_bind:
         return RemoveResponse(id=row.id, name=row.name)
-    nodes = _delete_data(tx, row, (*row.locations, *row.former_locations, *row.old_copies))
+    retained = row.retained_copies if row.is_per_node else ()
+    nodes = _delete_data(tx, row, (*row.locations, *row.former_locations, *retained))
     return RemoveResponse(id=row.id, name=row.name, nodes=nodes)
 
 
@@ -180,11 +181,15 @@ def delete_old_copy(tx: Transaction, volume: Volume, copy: RetainedCopy) -> None
     """Schedule the deletion of the files that a move has left on a node."""
     tx.update(replace(volume, retained_copies=volume.without_old_copy(copy.node_id)))
     # Only admins move volumes, so this does not count against the owner's limit.
-    _delete_data(tx, replace(volume, owner=""), (copy,))
+    _delete_data(tx, replace(volume, owner=""), (copy,), spares_retained=True)
 
 
 def _delete_data(
-    tx: Transaction, row: Volume, places: Iterable[VolumeLocation | RetainedCopy]
+    tx: Transaction,
+    row: Volume,
+    places: Iterable[VolumeLocation | RetainedCopy],
+    *,
+    spares_retained: bool = False,
 ) -> tuple[NodeId, ...]:
     """Schedule the deletion of a volume's data in some places, and return their nodes."""
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}
@@ -197,6 +202,7 @@ def _delete_data(
             is_confined=is_limited(tx.caller),
             requested_at_ns=tx.now_ns,
             copy=expect_copy(row, place.node_id, place.engine),
+            spares_retained=spares_retained,
         )
         for node in nodes_sharing_engine(tx, place.node_id, place.engine):
             removed.setdefault(node.id, {})[place.engine] = entry

@@ -45,6 +45,7 @@ from skep.domain.messages.files import (
     CreateConfigRequest,
     CreateSecretRequest,
     CreateVolumeRequest,
+    RemoveRetainedCopyRequest,
     RenewVolumeRequest,
     SetRegistryRequest,
 )
@@ -205,6 +206,9 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "StopStack": StackServicesRequest(request_id="", ref="bank"),
                 "StartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RestartStack": StackServicesRequest(request_id="", ref="bank"),
+                "RemoveRetainedCopy": RemoveRetainedCopyRequest(
+                    request_id="", ref="bank_data", copy="w1"
+                ),
                 "RenewVolume": RenewVolumeRequest(request_id="", ref="bank_data"),
                 "ReadLogs": ReadLogsRequest(services=("bank_web",)),
             }.items()

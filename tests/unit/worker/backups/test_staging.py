@@ -14,6 +14,7 @@ import pytest
 
 from skep.errors import Rejected
 from skep.worker.backups.adapters import staging
+from skep.worker.backups.adapters.retained import RetainedCopies, has_files
 from skep.worker.backups.adapters.staging import Workspace
 from skep.worker.storage.adapters.directories import (
     RESTORE_WORKSPACE,
@@ -100,8 +101,9 @@ def test_crash(tmp_path: Path, interrupted: str, recovery: str, *, is_mount_poin
                 else:
                     getattr(workspace, recovery)("op")
                 assert read(volume) == (NEW if recovery == "swap" else OLD)
-            workspace.commit("op")
+            workspace.commit("op", retain=False)
             workspace.revert("next")
+            workspace.delete_retained("op")
             assert not list(volume.parent.rglob(".skep*"))
     assert count > 4
 
@@ -138,18 +140,85 @@ def test_revert_leaves_a_missing_volume_missing(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == []
 
 
-def test_previous_files_are_kept_until_the_volume_is_removed(tmp_path: Path) -> None:
+def read_retained(workspace: Workspace) -> dict[str, Tree]:
+    entries = workspace.list_retained().items()
+    return {name: read(Path(*entry)) for name, entry in entries if name and has_files(entry)}
+
+
+def test_previous_files_are_retained_until_the_volume_is_removed(tmp_path: Path) -> None:
     with open_workspace(volume := tmp_path / "volumes/volume") as workspace:
         for operation_id in ("abandoned", "op"):
             stage(workspace, operation_id)
             workspace.swap(operation_id)
-        kept = workspace.commit("op", keep_previous=True)
-        assert workspace.commit("op", keep_previous=True) == kept
+            assert read_retained(workspace)["abandoned"] == OLD
+        for _ in range(2):
+            workspace.commit("op")
         workspace.revert("abandoned")
-    assert read(volume) == read(Path(kept)) == NEW
-    assert read(Path(kept).with_name("_kept-abandoned")) == OLD
+        assert read_retained(workspace) == {"abandoned": OLD, "op": NEW}
+    assert read(volume) == NEW
+    assert (volume.parent / restore_workspace("volume")).stat().st_mode & 0o777 == 0o700
     DirectoryDriver(tmp_path).remove(VolumeSpec(name="volume"))
     assert os.listdir(volume.parent) == []
+
+
+def test_revert_retains_what_tasks_have_written(tmp_path: Path) -> None:
+    with open_workspace(volume := tmp_path / "volume") as workspace:
+        stage(workspace)
+        workspace.swap("op")
+        (volume / "new").write_text("written")
+        workspace.revert("op", retain=True)
+        assert read(volume) == OLD
+        assert read_retained(workspace)["op"][1]["new"] == "written"
+
+
+@pytest.mark.parametrize("is_mount_point", [False, True])
+@pytest.mark.parametrize("outcome", ["commit", "revert"])
+def test_crash_while_a_retained_copy_is_restored(
+    tmp_path: Path, outcome: str, *, is_mount_point: bool
+) -> None:
+    for count in itertools.count(1):
+        volume = tmp_path / str(count) / "volume"
+        with open_workspace(volume, is_mount_point=is_mount_point) as workspace:
+            stage(workspace, "first")
+            workspace.swap("first")
+            workspace.commit("first")
+            workspace.start_staging("op", "_kept-first")
+            workspace.finish_staging("op", "_kept-first")
+            is_interrupted = crash(workspace.swap, count)
+            if outcome == "commit":
+                workspace.swap("op")
+            is_interrupted |= crash(getattr(workspace, outcome), count)
+            getattr(workspace, outcome)("op")
+            expected = (OLD, {"op": NEW[1]}) if outcome == "commit" else (NEW, {"first": OLD[1]})
+            retained = {name: tree[1] for name, tree in read_retained(workspace).items()}
+            assert (read(volume), retained) == expected
+        if not is_interrupted:
+            break
+    assert count > 4
+
+
+def test_retained_copy_that_has_vanished_is_not_restored_as_empty(tmp_path: Path) -> None:
+    with open_workspace(volume := tmp_path / "volume") as workspace:
+        stage(workspace, "first")
+        workspace.swap("first")
+        workspace.start_staging("op", "_kept-first")
+        workspace.finish_staging("op", "_kept-first")
+        for path in Path(*workspace.list_retained()["first"]).iterdir():
+            path.unlink()
+        with pytest.raises(Rejected, match="no longer exists"):
+            workspace.swap("op")
+        assert read(volume) == NEW
+
+
+def test_copies_are_retained_outside_an_engine_volume(tmp_path: Path) -> None:
+    write(volume := tmp_path / "volumes/name/_data", OLD)
+    with contextlib.ExitStack() as stack:
+        outside = [(str(tmp_path), "skep-retained/name")]
+        stage(workspace := Workspace(stack, str(volume.parent), volume.name, outside))
+        workspace.swap("op")
+        workspace.commit("op")
+        shutil.rmtree(volume.parent)
+        assert read(Path(*RetainedCopies(stack, outside).list()["op"])) == OLD
 
 
 def test_symbolic_links_are_not_followed(tmp_path: Path) -> None:

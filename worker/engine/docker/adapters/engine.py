@@ -172,6 +172,14 @@ class DockerEngine:
             volumes.check_volume(as_mount(volume))
         return str(volume.get("Mountpoint") or "")
 
+    async def get_data_root(self) -> str:
+        """Return the engine's data directory. Raises Retryable if it is unknown."""
+        if not self.leftovers.data_paths:
+            await self.notes()
+        if not self.leftovers.data_paths:
+            raise Retryable("the Docker engine does not report its data directory")
+        return self.leftovers.data_paths[0]
+
     async def has_volume(self, name: str) -> bool:
         """Return whether a volume exists. Raises Retryable on failure."""
         return await volumes.inspect_volume(self._api, name) is not None

@@ -18,6 +18,7 @@ from skep.client.errors import (
     Unavailable,
 )
 from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, pairs, replace
+from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.control import GetRequest
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
@@ -36,6 +37,7 @@ from skep.domain.messages.execution import (
     VolumeJob,
 )
 from skep.domain.messages.logs import LogStream
+from skep.domain.messages.peers import StoreJob
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
 from skep.domain.rows.operations import Operation
@@ -58,6 +60,7 @@ from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from tests.sim.environment.world import World, simulate
+from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node, service, task
 from tests.unit.manager.fake_raft import FakeRaft
 from tests.unit.worker.fakes import FakeEngine, FakeMachine
@@ -140,9 +143,16 @@ class Harness:
             CLUSTER,
             NodeId("w1"),
             {"process": self.engine},
-            OperationHandlers(self.install, self.start_volume_operation, self.start_operation),
+            OperationHandlers(
+                self.install,
+                self.start_volume_operation,
+                self.start_operation,
+                backups=self.start_backup_job,
+            ),
         )
         self.jobs: list[VolumeJob] = []
+        self.backup_jobs: list[BackupJob] = []
+        self.failing: set[BackupAction] = set()
         self.task_jobs: list[TaskJob] = []
 
     async def start_volume_operation(self, job: VolumeJob) -> Echo:
@@ -151,6 +161,16 @@ class Harness:
         if job.action is VolumeAction.DELETE:
             await echo.end_input()
         self.engine.echoes.append(echo)
+        return echo
+
+    async def start_backup_job(self, job: BackupJob | StoreJob) -> Echo:
+        assert isinstance(job, BackupJob), job
+        self.backup_jobs.append(job)
+        self.engine.echoes.append(echo := Echo(exit_code=0))
+        if job.action in self.failing:
+            echo._outputs.put_nowait(ExecOutput(problem="I/O error"))
+        elif job.action is not BackupAction.STAGE_ARCHIVE:
+            echo._outputs.put_nowait(ExecOutput(data=codec.encode(BackupResult()), exit_code=0))
         return echo
 
     async def start_operation(self, job: TaskJob) -> Echo:
@@ -230,7 +250,7 @@ def _create_rows(tx: Transaction) -> None:
         tx.create(node(name))
     # Only w1 can use shared volumes. The "data" volume is on both nodes.
     storage_node = node("w1")
-    attributes = pairs({"storage.shared": "ready"})
+    attributes = pairs({"storage.shared": "ready", **dict(NODE_ATTRIBUTES)})
     tx.update(
         replace(storage_node, description=replace(storage_node.description, attributes=attributes))
     )
@@ -405,9 +425,10 @@ def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
                 FailedPrecondition, match="node w2 is not ready or does not have the files"
             ):
                 await cluster.volumes.measure("media", node="w2")
-        assert harness.jobs == [
-            VolumeJob(action=VolumeAction.IMPORT, name="media", driver="shared", engine="process"),
-            VolumeJob(action=VolumeAction.IMPORT, name="data"),
+        assert [(job.action.value, job.volume, job.engine) for job in harness.backup_jobs] == [
+            (action, *volume)
+            for volume in (("media", "process"), ("data", ""))
+            for action in ("stage-archive", "swap", "commit")
         ]
 
     run_scenario(body)
@@ -470,7 +491,6 @@ def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
         assert volume.lost == ()
         assert [(location.slot, location.node_id) for location in volume.locations] == [(1, "w1")]
         # The node creates it for the service's engine.
-        [job] = harness.jobs
-        assert (job.name, job.engine) == ("lost", "process")
+        assert {(job.volume, job.engine) for job in harness.backup_jobs} == {("lost", "process")}
 
     run_scenario(body)

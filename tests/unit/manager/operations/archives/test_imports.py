@@ -1,22 +1,26 @@
-"""Tasks cannot use a volume during an import, or after one that was interrupted."""
+"""Tasks cannot use a volume during an import, or after one that could not be reverted."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 
 import pytest
 
 from skep.client import connect
 from skep.client.errors import ClientError, OperationFailed
 from skep.domain import dumpfile
-from skep.domain.base import NodeId, VolumeId
+from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.objects import Volume, VolumeLocation
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import Step
+from skep.manager.operations.restores.core import outcomes
 from skep.manager.orchestration.volumes import restores
 from skep.manager.workloads.resources.core.losses import lose_volumes
 from skep.manager.workloads.resources.core.volumes import renew_volume
@@ -30,72 +34,64 @@ def unusable_reason(harness: Harness, name: str) -> str:
     return restores.unusable_reason(volume)
 
 
-@pytest.mark.parametrize("name", ["media", "lost"])
-@pytest.mark.parametrize("failure", ["leader", "node", "disk"])
-def test_import_that_fails_while_replacing_files_blocks_the_volume(
-    name: str, failure: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("name", ["media", "data", "lost"])
+def test_import_that_fails_while_replacing_files_is_reverted(name: str) -> None:
     async def body(harness: Harness) -> None:
-        store, replacing = harness.execs[0].store, asyncio.Event()
-
-        async def replace_slowly(echo: Echo) -> None:
-            replacing.set()
-
+        harness.failing = {BackupAction.SWAP}
         async with connect([M1], env=harness.env) as cluster:
-            with monkeypatch.context() as patch:
-                patch.setattr(Echo, "end_input", replace_slowly)
-                restore = harness.env.spawn("restore", cluster.volumes.import_(name, [b"a"]))
-                await replacing.wait()
-            outputs = harness.engine.echoes[-1]._outputs
-            if failure == "leader":
-                await harness.change_leader()
-                assert unusable_reason(harness, name)
-                outputs.put_nowait(ExecOutput(exit_code=0))
-            elif failure == "node":
-                harness.runner.running.cancel_all()
-            else:
-                outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
-            with pytest.raises(OperationFailed, match="its files may be incomplete"):
-                await restore
-            await asyncio.sleep(1.0)
-            assert "was interrupted" in unusable_reason(harness, name)
-            accept = RenewVolumeRequest(request_id="r1", ref=name)
-            with pytest.raises(CallError, match="was interrupted"):
-                await store.update(lambda tx: renew_volume(tx, accept))
-
-            with monkeypatch.context() as patch:
-                patch.setattr(Echo, "end_input", reject_archive)
-                with pytest.raises(ClientError, match="not an archive"):
-                    await cluster.volumes.import_(name, [b"a"])
-            assert "was interrupted" in unusable_reason(harness, name)
-            await cluster.volumes.import_(name, [b"a"])
-            assert not unusable_reason(harness, name)
+            with pytest.raises(OperationFailed, match="I/O error"):
+                await cluster.volumes.import_(name, [b"a"], node="w1")
+        assert harness.backup_jobs[-1].action is BackupAction.REVERT
+        assert not unusable_reason(harness, name)
 
     run_scenario(body)
 
 
-@pytest.mark.parametrize("name", ["media", "data", "lost"])
-def test_a_partly_restored_volume_is_exported_only_after_its_files_are_accepted(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail_halfway(echo: Echo) -> None:
-        echo._outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
-
+@pytest.mark.parametrize("name", ["media", "data"])
+def test_import_that_cannot_be_reverted_blocks_the_volume(name: str) -> None:
     async def body(harness: Harness) -> None:
+        store = harness.execs[0].store
+
+        def give_up(tx: Transaction) -> None:
+            (row,) = claims.list_active(tx)
+            outcomes.cancel(Step(tx, row.id, harness.env.ids.new_id), True)
+
+        async def fail_halfway() -> None:
+            harness.failing = {BackupAction.SWAP, BackupAction.REVERT}
+            upload = harness.env.spawn(
+                "import", _try(cluster.volumes.import_(name, [b"a"], node="w1"))
+            )
+            await asyncio.sleep(5.0)
+            await store.update(give_up)
+            assert "was not put back" in await upload
+            harness.failing = set()
+
         async with connect([M1], env=harness.env) as cluster:
-            monkeypatch.setattr(Echo, "end_input", fail_halfway)
-            with pytest.raises(OperationFailed):
-                await cluster.volumes.import_(name, [b"a"], node="w1")
-            await asyncio.sleep(1.0)
-            started = len(harness.engine.echoes)
+            await fail_halfway()
             with pytest.raises(ClientError, match=r"was interrupted.*--existing"):
                 await anext(cluster.volumes.export(name, node="w1"))
-            assert len(harness.engine.echoes) == started
-        accept = RenewVolumeRequest(request_id="r1", ref=name, accept_partial=True)
-        view = await harness.execs[0].store.update(lambda tx: renew_volume(tx, accept))
-        assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
+            harness.failing = {BackupAction.STAGE_ARCHIVE}
+            assert "I/O error" in await _try(cluster.volumes.import_(name, [b"a"], node="w1"))
+            assert "was interrupted" in unusable_reason(harness, name)
+            harness.failing = set()
+            await cluster.volumes.import_(name, [b"a"], node="w1")
+            assert not unusable_reason(harness, name)
+            await fail_halfway()
+        accept = RenewVolumeRequest(request_id="r1", ref=name)
+        with pytest.raises(CallError, match="was interrupted"):
+            await store.update(lambda tx: renew_volume(tx, accept))
+        await store.update(lambda tx: renew_volume(tx, replace(accept, accept_partial=True)))
+        assert not unusable_reason(harness, name)
 
     run_scenario(body)
+
+
+async def _try(upload: Awaitable[object]) -> str:
+    try:
+        await upload
+    except OperationFailed as error:
+        return str(error)
+    return ""
 
 
 def test_import_completes_if_its_client_leaves_after_the_upload(
@@ -113,10 +109,9 @@ def test_import_completes_if_its_client_leaves_after_the_upload(
             await replacing.wait()
             upload.cancel()
             await asyncio.sleep(5.0)
-            assert unusable_reason(harness, "media") == "volume media is being imported"
             harness.engine.echoes[-1]._outputs.put_nowait(ExecOutput(exit_code=0))
-            await asyncio.sleep(1.0)
-            assert not unusable_reason(harness, "media")
+            await asyncio.sleep(5.0)
+            assert harness.backup_jobs[-1].action is BackupAction.COMMIT
 
     run_scenario(body)
 

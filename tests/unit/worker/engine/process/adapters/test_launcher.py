@@ -21,7 +21,7 @@ import msgspec
 import pytest
 
 from skep.domain.base import TaskId
-from skep.domain.messages.execution import ExecOutput, ExecSpec, VolumeAction
+from skep.domain.messages.execution import ExecSpec, VolumeAction
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck, Resources
 from skep.runtime.rejections import LINES_LIMIT
@@ -36,6 +36,7 @@ from skep.worker.storage.core.driver import DriverPlaces
 from tests.support import netns
 from tests.unit.deploy.test_units import read
 from tests.unit.worker.adapters.test_volumes import job, read_until_exit
+from tests.unit.worker.backups.test_archives import import_archive
 from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
@@ -197,10 +198,7 @@ def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> Non
         program.chmod(0o4755)
         archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
         program.unlink()
-        restoring = await volumes.start(job(VolumeAction.IMPORT))
-        await restoring.send(archive)
-        await restoring.end_input()
-        assert (await read_until_exit(restoring))[1] == ExecOutput(exit_code=0)
+        await import_archive(tmp_path, archive, launcher.path)
         assert program.stat().st_mode & 0o7777 == 0o4755
 
     asyncio.run(body())

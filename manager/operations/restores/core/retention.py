@@ -1,0 +1,105 @@
+"""Expires retained copies, and compares their records with what nodes find on their disks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.messages.backups import RetainedFiles, why_cannot_back_up
+from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, CopyState, RetainedCopy
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.retained import choose_holder
+
+# How often the remaining time is stored. A new leader does not count what was not stored.
+COUNT_PERIOD_NS = 3600 * SECOND_NS
+
+
+class Store(NamedTuple):
+    """A place with retained copies, and the node that can inspect it."""
+
+    node_id: NodeId
+    engine: str
+    copies: tuple[RetainedCopy, ...]
+
+
+def is_at_risk(view: View, volume: Volume) -> bool:
+    """Return whether a volume's current data may be gone, so that nothing else may expire."""
+    nodes = [view.get(Node, place.node_id) for place in volume.locations]
+    return bool(
+        volume.lost
+        or volume.partly_restored_on
+        or (volume.is_per_node and not nodes)
+        or any(node is None or not node.is_responsive for node in nodes)
+        or any(copy.state is CopyState.DIVERGED for copy in volume.copies)
+    )
+
+
+def count_down(view: View, volume: Volume, elapsed_ns: Mapping[str, int], now_ns: int) -> Volume:
+    """Return a volume whose copies have aged by these times, given by ID."""
+    is_suspended = is_at_risk(view, volume)
+
+    def age(copy: RetainedCopy) -> RetainedCopy:
+        if copy.remaining_ns is None or not copy.is_available:
+            return copy
+        if is_suspended:
+            return replace(copy, expires_at_ns=None)
+        if copy.id not in elapsed_ns and copy.expires_at_ns is not None:
+            return copy
+        remaining_ns = max(copy.remaining_ns - elapsed_ns.get(copy.id, 0), 0)
+        copy = replace(copy, remaining_ns=remaining_ns, expires_at_ns=now_ns + remaining_ns)
+        return replace(copy, is_deleting=not remaining_ns)
+
+    return replace(volume, retained_copies=tuple(map(age, volume.retained_copies)))
+
+
+def list_stores(view: View, volume: Volume) -> Iterator[Store]:
+    """Yield the places with a volume's retained copies that can be inspected now."""
+    groups: dict[tuple[str, str], list[RetainedCopy]] = {}
+    for copy in volume.retained_copies:
+        key = (copy.node_id, copy.engine) if volume.is_per_node else ("", "")
+        groups.setdefault(key, []).append(copy)
+    for copies in groups.values():
+        node = choose_holder(view, volume, copies[-1])
+        if node is not None and not why_cannot_back_up(node, needs_restic=False):
+            yield Store(node.id, copies[-1].engine, tuple(copies))
+
+
+def list_measured(store: Store) -> tuple[str, ...]:
+    """Return the IDs for which a node need not report a size."""
+    unmeasured = {copy.id for copy in store.copies if not copy.size_bytes}
+    return tuple(sorted({"", *(copy.id for copy in store.copies)} - unmeasured))
+
+
+def apply_listing(
+    volume: Volume, store: Store, listing: Sequence[RetainedFiles], now_ns: int
+) -> Volume:
+    """Return a volume whose records match what a node has found in a store.
+
+    A copy that has no record, as after the cluster's state was restored, never expires.
+    """
+    sizes = {files.id: files.size_bytes for files in listing}
+    inspected = {(copy.node_id, copy.id) for copy in store.copies}
+    copies: list[RetainedCopy] = []
+    for copy in volume.retained_copies:
+        if (copy.node_id, copy.id) not in inspected:
+            copies.append(copy)
+        elif (size_bytes := sizes.get(copy.id, 0)) != 0:
+            copies.append(
+                replace(copy, size_bytes=size_bytes or copy.size_bytes, missing_since_ns=None)
+            )
+        elif copy.id in sizes and not (copy.id or copy.size_bytes):
+            # The volume had no files when it left this node.
+            copies.append(replace(copy, size_bytes=0, missing_since_ns=None))
+        elif not copy.is_deleting:
+            since_ns = copy.missing_since_ns or now_ns
+            if now_ns - since_ns < RETENTION_NS:
+                copies.append(replace(copy, missing_since_ns=since_ns))
+    known = {"", *(copy.id for copy in copies)}
+    for copy_id, size_bytes in sizes.items():
+        if size_bytes and copy_id not in known and len(copies) < RETAINED_COPIES_LIMIT:
+            found = RetainedCopy(node_id=store.node_id, engine=store.engine, retained_at_ns=now_ns)
+            copies.append(replace(found, id=copy_id, size_bytes=size_bytes))
+    return replace(volume, retained_copies=tuple(copies))

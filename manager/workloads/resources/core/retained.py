@@ -1,0 +1,111 @@
+"""Finds, records and removes the retained copies of a volume."""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.messages.control import RemoveResponse
+from skep.domain.messages.files import RemoveRetainedCopyRequest
+from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RetainedCopy
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
+from skep.domain.volumes import can_use
+from skep.errors import CallError, Code
+from skep.explain.text import short_id
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.orchestration.volumes.restores import locked_reason
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.volumes import delete_old_copy
+
+
+def find_retained(view: View, volume: Volume, ref: str) -> RetainedCopy:
+    """Return the available copy that has this ID, in full or as displayed. Raises CallError.
+
+    An old copy is identified by its node.
+    """
+
+    def is_match(copy: RetainedCopy) -> bool:
+        if copy.id:
+            return ref in (copy.id, short_id(copy.id))
+        is_unused = not volume.is_located_on(copy.node_id)
+        return is_unused and ref in (copy.node_id, node_name(view, copy.node_id))
+
+    matches = [copy for copy in volume.retained_copies if is_match(copy) and copy.is_available]
+    if len(matches) != 1:
+        raise CallError(
+            Code.NOT_FOUND,
+            f"volume {volume.name} has no retained copy {ref[:80]!r}; see 'skep volume ls'",
+        )
+    return matches[0]
+
+
+def choose_holder(view: View, volume: Volume, copy: RetainedCopy) -> Node | None:
+    """Return a responsive node that can access a copy's files, if there is one."""
+    if (node := view.get(Node, copy.node_id)) is not None and node.is_responsive:
+        return node
+    others = () if volume.is_per_node else view.all(Node)
+    usable = (row for row in others if can_use(row.description.attributes, volume.driver))
+    return next((row for row in usable if row.runs_tasks and row.is_responsive), None)
+
+
+def require_holder(view: View, volume: Volume, copy: RetainedCopy) -> Node:
+    """Return `choose_holder`, or raise CallError."""
+    if (node := choose_holder(view, volume, copy)) is None:
+        raise failed_precondition(
+            f"the retained copy of {volume.name} is on node {node_name(view, copy.node_id)}, which "
+            "is not ready"
+        )
+    return node
+
+
+def why_cannot_retain(volume: Volume) -> str:
+    """Return why a volume cannot get another retained copy, or "" if it can."""
+    if sum(copy.is_available for copy in volume.retained_copies) < RETAINED_COPIES_LIMIT:
+        return ""
+    return (
+        f"volume {volume.name} already has {RETAINED_COPIES_LIMIT} retained copies; delete one "
+        f"with 'skep volume rm {volume.name} --retained ID', or pass --no-retain"
+    )
+
+
+def set_expiry(copy: RetainedCopy, now_ns: int, *, expires: bool) -> RetainedCopy:
+    """Return a copy that expires after the retention period, or never."""
+    if not expires:
+        return replace(copy, remaining_ns=None, expires_at_ns=None)
+    return replace(copy, remaining_ns=RETENTION_NS, expires_at_ns=now_ns + RETENTION_NS)
+
+
+def with_retained(volume: Volume, copy: RetainedCopy) -> Volume:
+    """Return a volume with a new or changed record of a copy that was set aside."""
+    return replace(
+        volume, retained_copies=(*without_retained(volume, copy.id).retained_copies, copy)
+    )
+
+
+def without_retained(volume: Volume, copy_id: str) -> Volume:
+    """Return a volume without the record of a copy that was set aside."""
+    assert copy_id, volume.name
+    others = (copy for copy in volume.retained_copies if copy.id != copy_id)
+    return replace(volume, retained_copies=tuple(others))
+
+
+def remove_retained_copy(tx: Transaction, request: RemoveRetainedCopyRequest) -> RemoveResponse:
+    """Schedule the deletion of a retained copy.
+
+    Raises:
+        CallError: There is no such copy, or an operation has locked the volume.
+    """
+    volume = find(tx, Volume, request.ref)
+    copy = find_retained(tx, volume, request.copy)
+    if reason := locked_reason(volume):
+        raise failed_precondition(reason)
+    if copy.id:
+        tx.update(with_retained(volume, replace(copy, is_deleting=True)))
+    else:
+        delete_old_copy(tx, volume, copy)
+    holder = choose_holder(tx, volume, copy)
+    return RemoveResponse(
+        id=volume.id, name=volume.name, nodes=(holder.id if holder else copy.node_id,)
+    )

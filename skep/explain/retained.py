@@ -1,0 +1,32 @@
+"""Describes retained copies, and the commands that restore and delete them."""
+
+from __future__ import annotations
+
+from skep.domain.rows.copies import RetainedCopy
+from skep.explain.text import data_size, format_time, short_id
+
+
+def name_copy(copy: RetainedCopy, node_name: str) -> str:
+    """Return the value of `--retained` that selects a copy."""
+    return short_id(copy.id) or node_name
+
+
+def describe_copy(copy: RetainedCopy, node_name: str) -> str:
+    """Return a text such as "5c1f0e7a92bd on w1 (20.1 MiB, expires 2026-02-03 12:00:00)"."""
+    name = f"{short_id(copy.id)} on {node_name}" if copy.id else f"old copy on {node_name}"
+    details = ["incomplete"] if copy.is_partial else []
+    details.append("size unknown" if copy.size_bytes is None else data_size(copy.size_bytes))
+    if copy.expires_at_ns is not None:
+        details.append(f"expires {format_time(copy.expires_at_ns)}")
+    else:
+        details.append("never expires" if copy.remaining_ns is None else "expiry suspended")
+    return f"{name} ({', '.join(details)})"
+
+
+def describe_commands(volume: str, copy: RetainedCopy, node_name: str) -> str:
+    """Return the commands that restore and delete a copy."""
+    selection = f"{volume} --retained {name_copy(copy, node_name)}"
+    use = f"to bring it back: skep backup restore {selection}"
+    if copy.is_partial:
+        use = f"to read it: skep volume export {selection} FILE"
+    return f"{use}\nto delete it: skep volume rm {selection}"

@@ -1,0 +1,108 @@
+"""Stages the data of a restore or import, if it fits on the disk. Runs in the helper process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.errors import Rejected
+from skep.runtime.pressure import Pressure
+from skep.runtime.space import NoSpace, SpaceGuard
+from skep.worker.backups.adapters import files, tarballs
+from skep.worker.backups.adapters.protocol import HelperRequest
+from skep.worker.backups.adapters.retained import KEPT
+from skep.worker.backups.adapters.staging import Workspace
+
+_ARCHIVE = "archive"
+# Data of unknown size is assumed to be at most this many times as large as the data it replaces.
+_GROWTH_FACTOR = 10
+# A file takes at least 512 bytes in an archive, and a whole block on disk.
+_EXTRACTION_FACTOR = 8
+
+
+def create_guard(job: BackupJob, directory: str) -> SpaceGuard:
+    """Return a job's guard. Once the previous data is deleted, giving up would be worse."""
+    return SpaceGuard(directory, Pressure.CRITICAL if job.discard_previous else Pressure.HIGH)
+
+
+def must_discard(request: HelperRequest, workspace: Workspace) -> bool:
+    """Return whether the previous files must be deleted first. Raises NoSpace if that is futile."""
+    job = request.job
+    source = job.snapshot_id or ("" if job.is_dump else _ARCHIVE)
+    if not (directory := workspace.start_staging(job.operation_id, source)):
+        return False
+    previous_bytes, previous_inodes = workspace.measure()
+    size_bytes, inodes = job.size_bytes, 0
+    if job.snapshot_id:
+        snapshot = asyncio.run(files.inspect(request, directory))
+        size_bytes, inodes = snapshot.size_bytes, snapshot.inodes
+    upper_bytes = size_bytes
+    if job.is_dump or not job.snapshot_id:
+        upper_bytes += _GROWTH_FACTOR * previous_bytes
+    if source == _ARCHIVE and size_bytes:
+        upper_bytes = min(upper_bytes, _EXTRACTION_FACTOR * size_bytes)
+    if SpaceGuard(directory).fits(upper_bytes, inodes or 2 * previous_inodes):
+        return False
+    guard = SpaceGuard(directory, Pressure.CRITICAL)
+    if not guard.fits(size_bytes - previous_bytes, inodes - previous_inodes):
+        with _suggesting("it would not fit even without the current data, so free some space"):
+            guard.check(size_bytes, inodes)
+    return True
+
+
+def stage(request: HelperRequest, workspace: Workspace, archive: Iterable[bytes]) -> None:
+    """Stage the job's data. Raises ResticError, Rejected or OSError on failure."""
+    job = request.job
+    if workspace.is_in_volume and job.is_dump and not job.snapshot_id:
+        raise Rejected(
+            "it is a mount point, so its files cannot be set aside while a dump is loaded; restore "
+            "into a new volume instead"
+        )
+    source = _ARCHIVE if job.action is BackupAction.STAGE_ARCHIVE else job.snapshot_id
+    source = KEPT + job.retained_id if job.retained_id else source
+    if not (directory := workspace.start_staging(job.operation_id, source)):
+        return
+    advice = "free some space"
+    if workspace.has_files() and not job.discard_previous:
+        advice += (
+            ", or pass --no-retain to delete the volume's current data instead of retaining it"
+        )
+    try:
+        with _suggesting(advice):
+            _write(request, workspace, directory, archive)
+        workspace.finish_staging(job.operation_id, source)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            workspace.revert(job.operation_id)
+        raise
+
+
+def _write(
+    request: HelperRequest, workspace: Workspace, directory: str, archive: Iterable[bytes]
+) -> None:
+    job, guard = request.job, create_guard(request.job, directory)
+    # If the repository cannot be read, nothing has been deleted yet.
+    snapshot = asyncio.run(files.inspect(request, directory)) if job.snapshot_id else None
+    if job.discard_previous:
+        workspace.clear()
+    ledger = Path(request.location.reservations_directory)
+    if snapshot is not None:
+        with guard.reserve(ledger, snapshot.size_bytes, snapshot.inodes):
+            asyncio.run(files.extract(request, snapshot, guard))
+    elif job.action is BackupAction.STAGE_ARCHIVE:
+        guard.check(job.size_bytes)
+        if not tarballs.extract(archive, directory, guard):
+            workspace.copy_attributes(directory, "data")
+    elif job.is_dump:
+        guard.check(job.size_bytes)
+
+
+@contextlib.contextmanager
+def _suggesting(advice: str) -> Iterator[None]:
+    try:
+        yield
+    except NoSpace as error:
+        raise NoSpace(f"{error}; {advice}") from None
