@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from skep.domain.base import lookup
+from skep.domain.base import lookup, replace
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
 from skep.domain.fencing import storage_to_fence, with_default_fencing
 from skep.domain.filesystems import is_network_path
-from skep.domain.members import has_slot
+from skep.domain.members import SLOT
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.releases import step_jobs
@@ -33,6 +33,7 @@ from skep.domain.storage import (
     storage_of,
     writable_storage_of,
 )
+from skep.domain.writers import allows_concurrent_writers, count_writers, list_common_storage
 
 
 def placement_notes(
@@ -56,7 +57,16 @@ def placement_notes(
         lines += _pinning_conflicts(spec, volumes, nodes)
         lines += _slot_sharing(spec, nodes)
         lines += _locality(spec, stack, volumes, nodes)
+        lines += _separate_copies(spec, volumes, nodes)
     return list(dict.fromkeys(lines))
+
+
+def may_have_notes(spec: ServiceSpec) -> bool:
+    """Return whether `placement_notes` may have anything to report about a service."""
+    # Volumes declared by the image do not appear in the spec.
+    is_affected = bool(spec.task.placement.constraints) or count_writers(spec) > 1
+    may_have_image_volume = is_affected and may_retain_anonymous_volumes(spec)
+    return may_have_image_volume or bool(storage_of(spec)) or may_overlap_on_failover(spec)
 
 
 def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
@@ -222,33 +232,53 @@ def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _slot_sharing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
-    """Warn if replicas that each have an identity would write to the same files."""
-    run = spec.task.run
-    texts = (run.container.hostname, *(value for _, value in run.env))
-    if spec.mode is not ServiceMode.REPLICATED or spec.replicas < 2:
+    """Warn if replicas can write to the same files, and the spec does not declare that safe."""
+    if count_writers(spec) < 2 or allows_concurrent_writers(spec):
         return
-    if not (spec.has_members or any(map(has_slot, texts))):
-        return
-    may_share_node = spec.task.placement.max_replicas_per_node != 1 and not any(
-        port.mode is PortMode.HOST for port in spec.ports
+    may_share_node = (
+        spec.mode.is_counted
+        and spec.task.placement.max_replicas_per_node != 1
+        and not any(port.mode is PortMode.HOST for port in spec.ports)
     )
-    for storage in writable_storage_of(spec):
-        mount = storage.mount
-        device = lookup(mount.driver_options, "device") or ""
-        is_bind = storage.kind is StorageKind.BIND
-        is_separate = has_slot(device or storage.name) or has_slot(mount.subpath)
-        if is_separate or storage.is_behind_volume or (is_bind and not spec.has_members):
-            continue
-        if storage.kind is StorageKind.SHARED or (is_bind and is_network_path(nodes, storage.name)):
-            writers = "all members" if spec.has_members else ""
+    for storage in list_common_storage(replace(spec, has_members=False)):
+        is_network = storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name)
+        if storage.kind is StorageKind.SHARED or is_network:
+            writers = "all members" if spec.has_members else "all replicas"
         else:
             writers = "replicas on the same node" if may_share_node else ""
-        if writers:
-            yield (
-                f"warning: {spec.name}: {writers} write to the same files in {storage.name}, "
-                "which corrupts a database; if each needs separate data, put {{.Task.Slot}} in "
-                f"its {'device' if device else 'name'}"
-            )
+        has_device = lookup(storage.mount.driver_options, "device")
+        # A volume that is backed by a host path is reported as that path.
+        if not writers or (has_device and storage.kind is StorageKind.LOCAL):
+            continue
+        remedies = []
+        if storage.mount.project is None:
+            where = "device" if has_device or storage.is_behind_volume else "name"
+            remedies.append(f"if each needs separate data, put {SLOT} in its {where}")
+        if not (spec.has_members or spec.mode.is_job):
+            remedies.append("if this is safe, set 'order: start-first' in update_config")
+        problem = (
+            f"warning: {spec.name}: {writers} write to the same files in {storage.name}, which "
+            "corrupts a database"
+        )
+        yield "; ".join((problem, *remedies))
+
+
+def _separate_copies(
+    spec: ServiceSpec, volumes: Sequence[Volume], nodes: Sequence[Node]
+) -> Iterator[str]:
+    """Warn about the storage that `_locality` ignores because it does not pin replicas together."""
+    if count_writers(spec) < 2 or spec.has_members:
+        return
+    subject = f"warning: {spec.name}: tasks will not see the same files in"
+    for target in sorted(retained_targets(spec, volumes)):
+        yield f"{subject} {target}: only one replica has the anonymous volume with the data"
+    if sum(_can_run(spec, node) for node in nodes) < 2:
+        return
+    for storage in list_common_storage(spec):
+        is_network = storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name)
+        is_ignored = storage.mount.is_movable or "{{" in storage.name
+        if is_ignored and storage.kind is not StorageKind.SHARED and not is_network:
+            yield f"{subject} {storage.name}: each node has a separate copy"
 
 
 def _locality(
@@ -288,7 +318,7 @@ def _locality(
             continue
         elif len(users) > 1:
             yield f"note: {names} share {storage.name}, so all their tasks run on one node"
-        elif is_relative and spec.replicas > 1:
+        elif is_relative and count_writers(spec) > 1:
             yield f"note: the replicas of {spec.name} share {storage.name}, so they run on one node"
         elif storage.kind is StorageKind.BIND and spec.mode.is_counted:
             yield (
@@ -317,7 +347,7 @@ def _split_reason(
     if spreading := next((user for user in users if must_spread(user)), None):
         return f"{spreading.name} runs on several nodes"
     if len(users) == 1 and not (is_relative and len(used) <= 1):
-        return "its replicas are spread over the nodes" if users[0].replicas > 1 else ""
+        return "its replicas are spread over the nodes" if count_writers(users[0]) > 1 else ""
     if len(used) > 1:
         return (
             "they already have data on several nodes (a task that needs two of them cannot start)"

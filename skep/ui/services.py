@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 
 from skep.client import Cluster
+from skep.client.conflicts import storage_notes
 from skep.client.convergence import is_paused
 from skep.domain.base import pairs, replace
 from skep.domain.members import budget_of
@@ -28,8 +29,10 @@ async def scale(cluster: Cluster, params: Params) -> Plan:
         raise BadRequest(error)
     current = view.service.spec.replicas
     effect = f"{name} has {pluralize(current, 'replica')}; {_describe_scaling(replicas - current)}"
+    notes = [MANUAL_SCALE_NOTE] if view.service.spec.autoscale else []
+    notes += await storage_notes(cluster, [replace(view.service.spec, replicas=replicas)])
     return Plan(
-        effects=(effect, MANUAL_SCALE_NOTE) if view.service.spec.autoscale else (effect,),
+        effects=(effect, *notes),
         command=f"skep service scale {name}={replicas}",
         apply=lambda: cluster.services.scale(view.service.id, replicas),
     )
@@ -52,11 +55,15 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         raise BadRequest(f"{service.name} has no earlier revision")
     image = next((r.spec.task.run.image for r in revisions if r.number == target), "")
     spec = f"revision {target} ({image})" if image else f"revision {target}"
+    restored = [
+        replace(r.spec, replicas=service.spec.replicas) for r in revisions if r.number == target
+    ]
     option = f" --to {revision}" if revision else ""
     return Plan(
         effects=(
             f"{service.name} will be rolled back to {spec}",
             "tasks of other revisions will be replaced in a rolling update",
+            *await storage_notes(cluster, restored, [service.spec]),
         ),
         command=f"skep service rollback {service.name}{option}",
         apply=lambda: cluster.services.rollback(

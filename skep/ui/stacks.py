@@ -28,7 +28,7 @@ from skep.explain import diff as differ
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.explain.stacks import downgrade_warning, no_rollback_target
-from skep.explain.storage import anonymous_volume_notes, placement_notes
+from skep.explain.storage import anonymous_volume_notes, may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
@@ -241,6 +241,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
     for name in plan.files_created:
         yield f"{name} will be created"
     yield from mount_notes(plan.mounts)
+    yield from plan.data_notes
     for new, old in plan.renamed:
         yield f"{new} will replace {old} and take over its data"
     for service in plan.services:
@@ -260,7 +261,7 @@ def _removes_services(plan: PlanStackResponse) -> bool:
 async def _read_storage_notes(cluster: Cluster, plan: PlanStackResponse) -> list[str]:
     """Return notes on how a deploy affects the data of its services."""
     specs = [service.new for service in plan.services if service.new is not None]
-    if not any(spec.task.run.mounts for spec in specs):
+    if not any(map(may_have_notes, specs)) and not any(s.task.run.mounts for s in specs):
         return []
     nodes = await cluster.nodes.list()
     volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
@@ -333,6 +334,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
             *([downgrade_warning(downgrades)] if downgrades else []),
             f"{stack.name} will be rolled back to revision {revision}; volume data is not affected",
             *_describe_effects(plan),
+            *await _read_storage_notes(cluster, plan),
             *(
                 line
                 for service in services

@@ -95,8 +95,9 @@ def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
 
     site.deployed("shop", file.replace("NAME", "db").replace("V=1", "V=2"))
     assert site.inside("shop_db.1", f"echo $V; {read}") == "2\nimage\nspec\n"
-    for replicas in (0, 2, 1):
-        site.skep("service", "scale", f"shop_db={replicas}")
+    for replicas, code in ((0, 0), (2, 5), (1, 0)):
+        result = site.cluster.run("service", "scale", f"shop_db={replicas}", within_s=WITHIN_S)
+        assert result.returncode == code, result.stderr
     assert site.inside("shop_db.1", read) == "image\nspec\n"
     drained = site.cluster.run("node", "update", "--availability", "drain", "--wait", home)
     assert f"shop_db.1 is down until {home} is active again" in drained.stderr
@@ -111,6 +112,49 @@ def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
     site.deployed("shop", file.replace("NAME", "postgres"))
     assert site.inside("shop_postgres.1", read) == "image\nspec\n"
     site.remove("shop")
+
+
+def test_remedies_for_a_second_writer_keep_the_data(site: Site) -> None:
+    def deploy(mount: str, replicas: int, name: str = "one_data") -> str:
+        placement = "placement: {constraints: ['node.hostname == w1']}"
+        settings = f"volumes: ['{mount}'], deploy: {{replicas: {replicas}, {placement}, QUICK}}"
+        volumes = f"volumes: {{data: {{name: '{name}'}}}}"
+        return site.deployed("one", f"services: {{db: {{COMMON, {settings}}}}}\n{volumes}")
+
+    deploy("data:/data", 1)
+    site.inside("one_db.1", "echo kept >/data/file")
+    rejected = site.cluster.run("service", "scale", "one_db=2")
+    assert (rejected.returncode, "single-writer storage" in rejected.stderr) == (5, True)
+    assert len(site.cluster.running("one_db")) == 1
+
+    deploy("data:/data:ro", 2)
+    assert site.inside("one_db.2", "cat /data/file") == "kept\n"
+    notes = deploy("data:/data", 2, "one_data-{{.Task.Slot}}")
+    assert "stays in volume one_data on w1; to get it back, mount one_data at /data" in notes
+    site.inside("one_db.1", "touch /data/own")
+    assert site.inside("one_db.2", "ls /data") == ""
+    deploy("data:/data", 1)
+    site.skep("service", "update", "--update-order", "start-first", "--replicas", "2", "one_db")
+    assert site.inside("one_db.2", "cat /data/file") == "kept\n"
+    updated = site.cluster.run("service", "update", "--detach", "--mount-rm", "/data", "one_db")
+    assert "stays in volume one_data on w1" in updated.stderr
+    site.remove("one")
+
+
+def test_remedies_for_an_anonymous_volume_keep_the_data(site: Site) -> None:
+    file = "services: {db: {COMMON, KEYS, deploy: {replicas: COUNT, QUICK}}}"
+    site.deployed("two", file.replace("KEYS, ", "").replace("COUNT", "1"))
+    site.inside("two_db.1", "echo kept >/data/file")
+    [volume] = site.engine_volumes()
+    rejected = site.deploy("two", file.replace("KEYS, ", "").replace("COUNT", "2"))
+    assert "set 'x-scratch-volumes: true'" in rejected.stderr
+    scratch = file.replace("KEYS", "x-scratch-volumes: true").replace("COUNT", "2")
+    assert f"stays in volume {volume}" in site.deployed("two", scratch)
+    named = file.replace("KEYS", f"volumes: ['{volume}:/data']").replace("COUNT", "1")
+    site.deployed("two", f"{named}\nvolumes: {{{volume}: {{external: true}}}}")
+    [task] = site.cluster.running("two_db")
+    assert site.inside(str(task["id"]), "cat /data/file") == "kept\n"
+    site.remove("two")
 
 
 def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) -> None:

@@ -569,7 +569,7 @@ def test_a_manual_rollback_needs_confirmation(mixed: Stage) -> None:
 
 
 def test_a_manual_rollback_that_downgrades_nothing_needs_no_confirmation(running: Stage) -> None:
-    deploy(running, db(1, replicas=2), service("web", 2))
+    deploy(running, db(1, replicas=2, update=START_FIRST), service("web", 2))
     roll_back(running, 1)
     running.deploy(shop(db(UNPULLABLE), service("web", 3)), keep_on_failure=True)
     run(running)
@@ -583,7 +583,7 @@ def test_plan_reports_rollback_behavior_of_each_service(mixed: Stage) -> None:
 
     assert flagged(shop(db(3), service("web", 3)), "is_retained_on_failure") == ["db"]
     assert not flagged(shop(db(3, update=OPT_IN)), "is_retained_on_failure")
-    assert not flagged(shop(db(2, replicas=2)), "is_retained_on_failure")
+    assert not flagged(shop(db(2, replicas=0)), "is_retained_on_failure")
     first = replace(shop(db(1, "other", mounts=(replace(DATA, source="other"),))), name="other")
     assert not flagged(first, "is_retained_on_failure")
     assert flagged(shop(db(1), service("web")), "was_retained") == ["db"]

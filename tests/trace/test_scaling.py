@@ -175,7 +175,7 @@ def test_only_manual_scaling_hides_update_status_from_docker(stage: Stage) -> No
 def test_retained_volume_of_image_prevents_autoscaling(stage: Stage, before: str) -> None:
     with_retained_volume(stage, 1)
     if before == "scaled":
-        scale(stage, 2, "db")
+        deploy(stage, db(1, mounts=(), replicas=2, update=START_FIRST))
     elif before == "scratch":
         deploy(stage, db(1, mounts=(), autoscale=ON_CPU, scratch_volumes=True))
     elif before == "removed":

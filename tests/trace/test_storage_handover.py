@@ -32,6 +32,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import (
     CRASHING,
+    START_FIRST,
     UNPULLABLE,
     db,
     deploy,
@@ -224,7 +225,7 @@ def test_retained_volume_has_one_holder_at_any_scale(
 ) -> None:
     with_retained_volume(stage, slot)
     for replicas in counts:
-        deploy(stage, db(1, mounts=(), replicas=replicas))
+        deploy(stage, db(1, mounts=(), replicas=replicas, update=START_FIRST))
         assert holders(stage, "db") == [("db.1", "n2")]
 
 
@@ -273,7 +274,9 @@ def test_possible_network_mount_is_fenced(stage: Stage) -> None:
 def test_scaling_keeps_the_fencing_and_the_task(stage: Stage) -> None:
     deploy(stage, db(1, mounts=(NFS,)))
     [task] = running(stage, "db")
-    stage.update(replace(stage.service("db").spec, replicas=2))
+    for replicas in (0, 1):
+        stage.update(replace(stage.service("db").spec, replicas=replicas))
+        assert fenced_after(stage) is not None
     run(stage)
     assert task in running(stage, "db")
     stage.update(

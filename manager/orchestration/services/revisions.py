@@ -34,13 +34,19 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
-from skep.manager.orchestration.services.scaling import autoscale_status_after, scale, with_count_of
+from skep.manager.orchestration.services.scaling import (
+    autoscale_status_after,
+    scale,
+    with_count_of,
+    with_writers,
+)
 from skep.manager.orchestration.services.stopped import as_started
 
 
 def create(tx: Transaction, service: Service) -> None:
     """Create a service with its first revision."""
-    service = replace(service, spec=with_replicas(service.spec, service.spec.replicas))
+    spec = with_replicas(service.spec, service.spec.replicas)
+    service = with_writers(tx, replace(service, spec=spec))
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
     _add_revision(tx, service, "created")
@@ -122,6 +128,7 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
     return replace(
         as_started(service, tx.now_ns),
         spec=spec,
+        writers=with_writers(tx, replace(service, spec=spec)).writers,
         revision=number,
         task_revision=task_revision,
         previous_revision=service.revision,

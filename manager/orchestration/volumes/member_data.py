@@ -21,6 +21,8 @@ from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 
 # Limits the rows, and the locations per row, that a removal writes, so that they fit in a command.
 _RECORDS_LIMIT = 64
+# The number of other removed services that a volume remembers.
+_WRITERS_LIMIT = 8
 
 
 class SlotData(NamedTuple):
@@ -74,6 +76,8 @@ def find_data(view: View, service: Service, volumes: Iterable[Volume]) -> Iterat
 def record_writer(tx: Transaction, service: Service) -> None:
     """Record in a service's volumes who has written to them. Call this before it is deleted."""
     spec = service.spec
+    if not spec.mode.is_job:
+        _record_writer_counts(tx, service)
     has_identity = spec.has_members or bool(spec.task.run.container.hostname)
     if spec.mode.is_job or not (has_identity or writable_storage_of(spec)):
         return
@@ -89,6 +93,20 @@ def record_writer(tx: Transaction, service: Service) -> None:
     for name in list(names)[:_RECORDS_LIMIT]:
         if (volume := tx.named(Volume, name)) is not None:
             tx.update(replace(volume, last_writer=writer))
+
+
+def _record_writer_counts(tx: Transaction, service: Service) -> None:
+    for record in service.writers[-_RECORDS_LIMIT:]:
+        if record.storage:
+            volumes = list(filter(None, [tx.named(Volume, record.storage)]))
+        else:
+            retained = volumes_of_service(tx, service, tx.all(Volume))[:_RECORDS_LIMIT]
+            volumes = [row for volume in retained if (row := tx.get(Volume, volume.id))]
+        for volume in volumes:
+            others = [old for old in volume.writers if old.service_name != service.name]
+            writers = (*others[-_WRITERS_LIMIT:], record)
+            if writers != volume.writers and len(volume.locations) <= _RECORDS_LIMIT:
+                tx.update(replace(volume, writers=writers))
 
 
 def _belongs_to_other_members(volume: Volume, spec: ServiceSpec) -> bool:

@@ -9,24 +9,16 @@ from skep.cli.terminal import output
 from skep.client import Cluster, NotFound
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
-from skep.domain.storage import storage_of
 from skep.explain import storage
 
 
 async def print_placement(
-    cluster: Cluster, changed: Sequence[ServiceSpec], stack: Sequence[ServiceSpec] | None = None
+    cluster: Cluster, changed: Sequence[ServiceSpec], stack: Sequence[ServiceSpec]
 ) -> None:
-    """Print notes on the fencing and placement of the `changed` services.
-
-    Shared storage is checked against the services in `stack`, or against all services in the
-    cluster if `stack` is None.
-    """
-    if not any(map(_may_have_notes, changed)):
-        return
-    if stack is None:
-        stack = [view.service.spec for view in await cluster.services.list()]
-    volumes, nodes = await _volumes(cluster), await cluster.nodes.list()
-    _print(storage.placement_notes(changed, stack, volumes, nodes))
+    """Print notes on the fencing and placement of the `changed` services of a stack."""
+    if any(map(storage.may_have_notes, changed)):
+        volumes, nodes = await _volumes(cluster), await cluster.nodes.list()
+        _print(storage.placement_notes(changed, stack, volumes, nodes))
 
 
 async def print_anonymous(cluster: Cluster, specs: Sequence[ServiceSpec]) -> None:
@@ -48,13 +40,6 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
 async def print_losses(cluster: Cluster, node_name: str) -> None:
     """Warn about volumes that were lost when a node was removed."""
     _print(storage.loss_notes(node_name, await _volumes(cluster)))
-
-
-def _may_have_notes(spec: ServiceSpec) -> bool:
-    # Volumes declared by the image do not appear in the spec. They need a note only if they
-    # conflict with placement constraints.
-    is_constrained = spec.task.engine == DOCKER and bool(spec.task.placement.constraints)
-    return is_constrained or bool(storage_of(spec)) or storage.may_overlap_on_failover(spec)
 
 
 async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:

@@ -113,7 +113,7 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
         yield f"would create {name}"
     for new, old in response.renamed:
         yield f"would replace {old} with {new}, which takes over its data"
-    yield from (f"skep: {note}" for note in response.path_notes)
+    yield from (f"skep: {note}" for note in (*response.path_notes, *response.data_notes))
     yield from (f"skep: warning: {note}" for note in response.backup_notes)
     for name in response.retained:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"

@@ -222,7 +222,6 @@ async def _storage_notes(
     for note in (note for service in services for note in service.notes):
         output.note(f"skep: {note}")
     specs = [service.spec for service in services if service.spec.replicas]
-    await storage_notes.print_placement(cluster, specs)
     yield
     if not options.quiet:
         await storage_notes.print_anonymous(cluster, specs)
@@ -451,7 +450,8 @@ async def _roll_back(
         if service.spec.replicas < before.spec.replicas:
             numbers = f"from {before.spec.replicas} to {service.spec.replicas}"
             output.note(f"scaled {service.name} down {numbers} to match the earlier spec")
-    await _wait(cluster, [service], options, before.spec.rollback)
+    async with _storage_notes(cluster, [service], options):
+        await _wait(cluster, [service], options, before.spec.rollback)
 
 
 @session.on_cluster

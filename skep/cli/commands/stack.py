@@ -190,6 +190,7 @@ async def report_and_wait(
             f"scaled {scaled.name} down from {scaled.before} to {scaled.after} to match the stack "
             "file; omit 'replicas' to keep the current count"
         )
+    _note(f"skep: {note}" for note in response.data_notes)
     _note(images.warnings(response.stack.spec.services, dict(response.image_problems)))
     _note(await conflicts.route_warnings(cluster, response.stack.spec.services))
     _note([f"skep: warning: {node}: {alert}" for node, alert in response.disk_alerts])

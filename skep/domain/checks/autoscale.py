@@ -7,8 +7,9 @@ import re
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.autoscale import TOLERANCE, AutoscaleSpec, QueueSpec
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.service import PROCESS, ServiceMode, ServiceSpec, UpdateOrder
-from skep.domain.storage import StorageKind, writable_storage_of
+from skep.domain.spec.service import PROCESS, ServiceMode, ServiceSpec
+from skep.domain.storage import writable_storage_of
+from skep.domain.writers import describe_contention, find_contested_storage
 from skep.errors import invalid_field
 
 MAX_QUEUE_TIMEOUT_S = 60
@@ -48,24 +49,12 @@ def check_autoscale(spec: ServiceSpec, field: str) -> None:
             f"{field}.min_replicas",
             f"{policy.min_replicas} is greater than the maximum of {policy.max_replicas}",
         )
-    if policy.max_replicas > 1:
-        _check_storage(spec, f"{field}.max_replicas")
+    # The manager repeats this check with the anonymous volumes that only the image declares.
+    declared = writable_storage_of(replace(spec, autoscale=None, replicas=1))
+    anonymous = (storage.mount.target for storage in declared if not storage.name)
+    if (contested := find_contested_storage(spec, (), anonymous)) is not None:
+        raise invalid_field(f"{field}.max_replicas", describe_contention(spec, contested))
     _check_metrics(spec, policy, field)
-
-
-def _check_storage(spec: ServiceSpec, field: str) -> None:
-    for storage in writable_storage_of(replace(spec, autoscale=None, replicas=1)):
-        if storage.kind is StorageKind.ANONYMOUS:
-            remedy = "set 'x-scratch-volumes: true' if its data is disposable"
-        elif spec.update.order is not UpdateOrder.START_FIRST:
-            remedy = "set the update order to start-first if concurrent writers are safe"
-        else:
-            continue
-        raise invalid_field(
-            field,
-            f"must be 1, because {storage.mount.target[:80]} is single-writer storage; mount it "
-            f"read-only, or {remedy}",
-        )
 
 
 def _check_metrics(spec: ServiceSpec, policy: AutoscaleSpec, field: str) -> None:

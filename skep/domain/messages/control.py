@@ -641,6 +641,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about kept or promoted images."""
     backup_notes: tuple[str, ...] = ()
     """Warnings about the backups of the stack's volumes."""
+    data_notes: tuple[str, ...] = ()
+    """Warnings about data that the services no longer mount."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

@@ -80,3 +80,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """What each of the request's `local_paths` would become."""
     backup_notes: tuple[str, ...] = ()
     """Warnings about the backups of the stack's volumes."""
+    data_notes: tuple[str, ...] = ()
+    """Warnings about data that the services no longer mount."""

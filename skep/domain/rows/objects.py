@@ -170,6 +170,15 @@ class AddressLease(enum.Enum):
     """The addresses belong to the task's numbered slot, and pass to the slot's next task."""
 
 
+class WriterRecord(Struct, frozen=True, kw_only=True):
+    """Whether a service has written to some storage with one replica or with several."""
+
+    service_name: str
+    storage: str
+    """A volume name, host path or network export. Empty for the service's anonymous volumes."""
+    is_single: bool
+
+
 class Service(Object, frozen=True, kw_only=True):
     """A service: its desired spec and its managed state."""
 
@@ -242,6 +251,8 @@ class Service(Object, frozen=True, kw_only=True):
     """The status of automatic scaling. Absent until there is something to report."""
     sleep: SleepStatus | None = None
     """The status of scaling to zero. Absent until there is something to report."""
+    writers: tuple[WriterRecord, ...] = ()
+    """How the service has used its current and former storage; see `skep.domain.writers`."""
 
     @property
     def is_sleeping(self) -> bool:
@@ -732,6 +743,8 @@ class Volume(Object, frozen=True, kw_only=True):
     """Whether `project_path` is a file. The volume then holds it under its base name."""
     last_writer: VolumeWriter | None = None
     """The last removed service that wrote to the volume, if it had a hostname or members."""
+    writers: tuple[WriterRecord, ...] = ()
+    """How removed services have used the volume; see `skep.domain.writers`."""
     lock: VolumeLock | None = None
     """Set while the volume is being backed up, restored from such a backup, or moved."""
     copies: tuple[RecordedCopy, ...] = ()

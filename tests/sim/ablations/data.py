@@ -14,7 +14,7 @@ from skep.domain.filesystems import Filesystem
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
-from skep.manager.api.control.core import stacks
+from skep.manager.api.control.core import services, stacks
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator import actor as orchestrator
 from skep.manager.orchestration.orchestrator.core import desired_slots, snapshot
@@ -113,6 +113,9 @@ DATA = {
     ),
     "a single replica waits for slots that were scaled away": _during_replacement(
         "scaling while replicas stop", SECOND_WRITER, _stub(snapshot, "is_single_replica", False)
+    ),
+    "a single writer is not scaled up": _during_replacement(
+        "scaling up a single writer", SECOND_WRITER, _stub(services, "check_writers", None)
     ),
     "default fencing": _during_replacement("node loss", SECOND_WRITER, _skip_default_fencing),
     "default fencing of network mounts": _during_replacement(

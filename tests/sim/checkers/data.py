@@ -221,7 +221,12 @@ class DataChecker:
         if is_same and new_task.run_slot == old_task.run_slot:
             return True
         if is_same:
-            return all(map(_is_single, self._list_specs_of(new_task)))
+            first = self._services[new_task.service_id].specs[0][1]
+            has_same_mounts = first.task.run.mounts == new.assignment.spec.task.run.mounts
+            was_single = _is_single(first) and first.replicas == 1 and not first.has_members
+            return (was_single and has_same_mounts) or all(
+                map(_is_single, self._list_specs_of(new_task))
+            )
         if self._original_name(new_task.service_name) == self._original_name(old_task.service_name):
             return True
         created_at = self._services[new_task.service_id].specs[0][0]

@@ -86,14 +86,21 @@ class Databases:
         self.specs = {kind: self.specs[kind] for kind in kinds}
         self.cells = {kind: self.cells[kind] for kind in kinds}
 
-    async def create(self, *, releases: int = 1) -> None:
-        """Start the cluster, deploy this many releases on the home node, and write data."""
+    async def create(self, *, releases: int = 1, declared: int = 1) -> None:
+        """Start the cluster, deploy this many releases on the home node, and write data.
+
+        The specs have `declared` replicas, and the services are then scaled to one.
+        """
+        self.specs = {kind: replace(spec, replicas=declared) for kind, spec in self.specs.items()}
         self.client = await start_cluster(self.cluster)
         other_nodes = [worker.name for worker in self.cluster.workers[1:]]
         for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.PAUSE)
         for number in range(releases):
             await self.deploy(partial(with_release, name=f"v{number + 1}"))
+            await self.settle(declared)
+        if declared > 1:
+            await self.scale(1)
             await self.settle()
         for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.ACTIVE)

@@ -106,6 +106,8 @@ class DataOperator:
             failure_action=rng.choice((None, FailureAction.ROLLBACK)),
         )
         spec = replace(spec, update=policy, fencing=rng.choice((None, None, None, Fencing.KEEP)))
+        # Only a service that has had several replicas from the start can be scaled up.
+        spec = replace(spec, replicas=rng.choice((1, 2)))
         return _StackFile(name, spec, kind in (Kind.LOCAL, Kind.BIND) and rng.random() < 0.5)
 
     async def _refresh(self, file: _StackFile) -> _StackFile:

@@ -9,7 +9,7 @@ from functools import partial
 from skep.domain.base import replace
 from skep.domain.messages.oneoffs import OneOffSpec
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from tests.sim.checkers.data import Process
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.operations.machines import WITHOUT_DATA
@@ -84,8 +84,12 @@ async def _start(scene: Scene, name: str) -> Effect:
 
 async def _scale(scene: Scene, name: str, *, by: int) -> Effect:
     spec = replace(scene.specs[name], replicas=scene.specs[name].replicas + by)
+    if by > 0:
+        spec = replace(spec, update=replace(spec.update, order=UpdateOrder.START_FIRST))
     scene.machines.is_shared.add(name)
-    await scene.client.services.scale(name, spec.replicas)
+    await scene.client.services.change(
+        name, partial(replace, replicas=spec.replicas, update=spec.update)
+    )
     scene.specs[name] = spec
     return _runs_as_specified(scene, name)
 

@@ -88,8 +88,8 @@ async def _undo_rename(databases: Databases) -> None:
 
 async def _rename_while_scaled_up(databases: Databases) -> None:
     databases.keep_only(Kind.LOCAL, Kind.ANONYMOUS, Kind.IMAGE)
-    await databases.create()
-    await databases.deploy(lambda spec: replace(spec, replicas=2))
+    await databases.create(declared=2)
+    await databases.scale(2)
     await databases.settle(replicas=2)
     await databases.deploy(databases.rename)
     await databases.settle(replicas=2)
@@ -124,12 +124,25 @@ async def _create_after_removal_on_lost_node(databases: Databases) -> None:
 async def _scale_to_one_while_replicas_stop(databases: Databases) -> None:
     """Scale two replicas to zero and back to one while the second replica is slow to exit."""
     databases.keep_only(Kind.SHARED)
-    await databases.create()
+    await databases.create(declared=2)
     await databases.scale(2)
     await databases.settle(replicas=2)
     databases.home.host.behavior.ignores_signal = 0.0
     await databases.scale(0)
     await asyncio.sleep(0.2)
+    await databases.scale(1)
+
+
+async def _scale_up_single_writer(databases: Databases) -> None:
+    """Request a second replica, both of a running service and of one that is scaled to zero."""
+    databases.keep_only(Kind.LOCAL, Kind.BIND, Kind.SHARED, Kind.NETWORK)
+    await databases.create()
+    for replicas in (1, 0):
+        await databases.scale(replicas)
+        for spec in databases.specs.values():
+            with contextlib.suppress(FailedPrecondition):
+                await databases.client.services.scale(spec.name, 2)
+        await asyncio.sleep(IMMEDIATE_S / 2)
     await databases.scale(1)
 
 
@@ -144,4 +157,5 @@ RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "creation after a removal": _create_after_removal,
     "creation after a removal on a lost node": _create_after_removal_on_lost_node,
     "scaling while replicas stop": _scale_to_one_while_replicas_stop,
+    "scaling up a single writer": _scale_up_single_writer,
 }

@@ -113,7 +113,7 @@ async def _scale_up_and_down(databases: Databases) -> None:
     """Scale down while the first replica is down, so that other replicas look like better
     choices.
     """
-    await databases.create()
+    await databases.create(declared=2)
     await databases.scale(2)
     await databases.settle(replicas=2)
     databases.home.host.behavior.mean_call_s = 0.5

@@ -9,6 +9,7 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.fencing import with_default_fencing
 from skep.domain.rows.objects import Volume
+from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import (
     Fencing,
     Placement,
@@ -27,6 +28,7 @@ NODES = [
     replace(row, description=replace(row.description, engines=("docker",)))
     for row in map(node, ("n1", "n2"))
 ]
+SAFE: dict[str, Any] = {"replicas": 2, "update": UpdatePolicy(order=UpdateOrder.START_FIRST)}
 
 
 def named_service(name: str, mount: Mount, only_on: str = "", **fields: Any) -> ServiceSpec:
@@ -52,13 +54,32 @@ def notes(*specs: ServiceSpec, volumes: tuple[Volume, ...] = ()) -> str:
     ],
 )
 def test_separate_copies_get_a_warning(specs: list[ServiceSpec], reason: str) -> None:
-    [line] = notes(*specs).splitlines()
+    line = notes(*specs).splitlines()[-1]
     assert "will not see the same files" in line
     assert reason in line
 
 
+@pytest.mark.parametrize("mount", [volume("data"), volume("data", driver=SHARED), bind("/srv/x")])
+def test_several_writers_get_a_warning(mount: Mount) -> None:
+    assert "write to the same files" in notes(named_service("a", mount, "n1", replicas=2))
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        named_service("a", volume("data", is_movable=True), **SAFE),
+        named_service("a", volume("data-{{.Node.Hostname}}"), **SAFE),
+        named_service(
+            "a", volume("data", is_read_only=True), autoscale=AutoscaleSpec(max_replicas=3)
+        ),
+    ],
+)
+def test_other_ways_to_separate_copies_get_a_warning(spec: ServiceSpec) -> None:
+    assert "will not see the same files" in notes(spec)
+
+
 def test_copies_that_already_exist_get_a_warning() -> None:
-    specs = (named_service("a", volume("data")), named_service("b", volume("data"), replicas=2))
+    specs = (named_service("a", volume("data")), named_service("b", volume("data"), **SAFE))
     assert notes(*specs) == "note: a, b share data, so all their tasks run on one node"
     split = placed_at("data", ("a", 1, "n1"), ("b", 2, "n2"))
     assert "already have data on several nodes" in notes(*specs, volumes=(split,))
@@ -68,9 +89,9 @@ def test_copies_that_already_exist_get_a_warning() -> None:
     "spec",
     [
         named_service("a", volume("data")),
-        named_service("a", volume("data"), "n1", replicas=2),
+        named_service("a", volume("data"), "n1", **SAFE),
         named_service("a", volume("data-{{.Task.Slot}}"), replicas=2),
-        named_service("a", volume("data", driver=SHARED), replicas=2),
+        named_service("a", volume("data", driver=SHARED), **SAFE),
         named_service("a", bind("/etc/ssl", is_read_only=True), replicas=2),
         named_service("a", bind("/var/run/docker.sock"), replicas=2),
     ],

@@ -59,6 +59,7 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.volumes import with_drivers
+from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
 from skep.manager.workloads.stacks.core import adoption
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
@@ -87,7 +88,8 @@ def create_service(
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
-    return _adopt_volumes(tx, add_service(tx, spec, new_id, stack_id, "spec"), survey, new_id)
+    created = add_service(tx, spec, new_id, stack_id, "spec")
+    return with_storage_notes(tx, _adopt_volumes(tx, created, survey, new_id))
 
 
 def update_service(
@@ -120,7 +122,7 @@ def update_service(
     changed = change_service(tx, service, spec)
     check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
-    return _adopt_volumes(tx, changed, survey, new_id)
+    return with_storage_notes(tx, _adopt_volumes(tx, changed, survey, new_id), service.spec)
 
 
 def _adopt_volumes(tx: Transaction, service: Service, survey: PathSurvey, new_id: NewId) -> Service:
@@ -251,7 +253,7 @@ def add_service(
     """Store a new service and its first revision."""
     check_name_free(tx, Service, spec.name, field)
     service = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack_id)
-    autoscale.check_retained_volumes(tx, service, spec, field, is_new=True)
+    check_writers(tx, service, spec, field)
     revisions.create(tx, service)
     return service
 
@@ -281,7 +283,7 @@ def change_service(
             f"to '{spec.mode.value}'; remove the service and create it again",
             f"{field}.mode",
         )
-    autoscale.check_retained_volumes(tx, service, spec, field)
+    check_writers(tx, service, spec, field)
     changed = revisions.change(tx, service, spec, start_run=start_run, is_rollback=not start_run)
     check_release(tx, service, changed, field)
     return changed
@@ -325,16 +327,16 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         )
     check_network_refs(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})
-    autoscale.check_retained_volumes(tx, service, row.spec, "revision")
     check_published(tx, {"revision": row.spec})
     restored = with_count_of(tx, row.spec, service.spec)
+    check_writers(tx, service, restored, "revision")
     check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False
     )
     check_not_withdrawn(tx, service, rolled_back)
     restart_dependents(tx, service)
-    return rolled_back
+    return with_storage_notes(tx, rolled_back, service.spec)
 
 
 def check_published(

@@ -36,7 +36,7 @@ from skep.manager.orchestration.services import failed_images
 from skep.manager.orchestration.services.canary_status import revision_to_restore
 from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.orchestration.services.runs import retry_job
-from skep.manager.orchestration.services.scaling import with_count_of
+from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.checks import check_in_stack
 from skep.manager.workloads.resources.core.files import with_ids
@@ -64,6 +64,7 @@ from skep.manager.workloads.stacks.core import (
     stack_changes,
     stack_updates,
 )
+from skep.manager.workloads.stacks.core.abandoned import list_abandoned_data
 from skep.manager.workloads.stacks.core.host_paths import HostPathChecker
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 
@@ -103,8 +104,7 @@ def deploy_stack(
     previews.check(tx, old, request)
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec)
-    unchecked = _find_unchecked_specs(tx, old, request)
-    for stored in unchecked:
+    for stored in (unchecked := _find_unchecked_specs(tx, old, request)):
         _check_unchecked_jobs(tx, stored)
     project_mounts.record_roots(tx, request.spec, new_id)
     request = replace(
@@ -134,6 +134,7 @@ def deploy_stack(
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs)
+    data_notes = list_abandoned_data(tx, written.values(), removed)
     writer = _ServiceWriter(tx, stack, request, new_id)
     for field, spec in written.items():
         writer.write(spec, field)
@@ -146,6 +147,7 @@ def deploy_stack(
         stack=stack,
         path_notes=(*volume_notes, *path_notes),
         backup_notes=backup_notes,
+        data_notes=data_notes,
         created=tuple(writer.created),
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),
@@ -295,6 +297,9 @@ class _ServiceWriter:
                 changed = retry
         if changed is service:
             self.unchanged.append(spec.name)
+            # The file may now declare the count that the service was scaled to.
+            if (declared := with_writers(self._tx, service)) is not service:
+                self._tx.update(declared)
             if self._adopts_canary(service):
                 self.before[spec.name] = revision_to_restore(service)
         else:

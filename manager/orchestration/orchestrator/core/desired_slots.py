@@ -16,10 +16,11 @@ import itertools
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.members import is_numbered
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
+from skep.domain.writers import find_contested_storage
 from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
@@ -49,7 +50,28 @@ def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots
 
 
 def revision_for_new_slots(snapshot: Snapshot) -> int:
-    """Return the task revision for new slots.
+    """Return `find_stable_revision`, unless that revision must remain a single writer."""
+    stable = find_stable_revision(snapshot)
+    is_unsafe = is_single_writer(snapshot, stable, snapshot.spec.replicas)
+    return snapshot.service.task_revision if is_unsafe else stable
+
+
+def is_single_writer(snapshot: Snapshot, revision: int, replicas: int) -> bool:
+    """Return whether an earlier task revision must not run this many replicas.
+
+    Only the current spec has been validated with the current count.
+    """
+    service = snapshot.service
+    spec = None if revision == service.task_revision else snapshot.spec_of(revision)
+    if spec is None or not spec.mode.is_counted:
+        return False
+    retained = {target for t in snapshot.tasks if t.revision == revision for target, _ in t.volumes}
+    scaled = replace(spec, replicas=replicas, autoscale=None)
+    return find_contested_storage(scaled, service.writers, retained) is not None
+
+
+def find_stable_revision(snapshot: Snapshot) -> int:
+    """Return the task revision that new slots should run.
 
     While an update is paused, this is the pre-update revision, unless a later revision may already
     have modified the service's data.

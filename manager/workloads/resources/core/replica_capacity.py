@@ -9,10 +9,12 @@ from collections import Counter
 
 from skep.domain.base import TaskId, replace
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume
-from skep.domain.storage import forbids_overlap, has_writable_storage
+from skep.domain.rows.objects import Service, Volume
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.orchestrator.core.desired_slots import revision_for_new_slots
+from skep.manager.orchestration.orchestrator.core.desired_slots import (
+    find_stable_revision,
+    is_single_writer,
+)
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import (
     explain,
@@ -42,14 +44,17 @@ class CapacitySearch:
         self._canary = service.spec.canary if has_canary else None
         self._tasks = self._count_tasks(self.replicas)
         self._slot = max((task.slot for task in snapshot.tasks), default=0) + 1
-        task = snapshot.new_task(self._slot, revision_for_new_slots(snapshot))
+        task = snapshot.new_task(self._slot, find_stable_revision(snapshot))
         requirements = self._reader.read(task)
         assert requirements is not None, service.id
         loads = loads_by_node({node.id: node for node in view.all(Node)})
         self._requirements = VolumeLocations(view.all(Volume), loads).restrict(requirements)
         allowed = self._requirements.nodes
         self._loads = [load for id_, load in loads.items() if allowed is None or id_ in allowed]
-        self._is_single_writer = desired > 1 and _is_single_writer(view, task)
+        # While an update is paused, new replicas run a spec that may predate `x-autoscale`.
+        spec = spec_of(view, service.id, task.revision)
+        has_members = desired > 1 and spec is not None and spec.has_members
+        self._is_single_writer = has_members or is_single_writer(snapshot, task.revision, desired)
         if self._is_single_writer:
             self._loads = []
 
@@ -91,17 +96,3 @@ class CapacitySearch:
     def _count_tasks(self, replicas: int) -> int:
         """Return the number of tasks for a replica count, including a release's extra tasks."""
         return replicas + (0 if self._canary is None else self._canary.count_tasks(replicas, -1))
-
-
-def _is_single_writer(view: View, new: Task) -> bool:
-    """Return whether a new replica would be a second writer, or a new member.
-
-    While an update is paused, new replicas run the previous spec, which may predate `x-autoscale`.
-    """
-    spec = spec_of(view, new.service_id, new.revision)
-    assert spec is not None, new.service_id
-    tasks = [t for t in view.tasks_of_service(new.service_id) if t.revision == new.revision]
-    has_retained = any(task.volumes and task.is_wanted for task in tasks)
-    return (
-        spec.has_members or has_retained or (has_writable_storage(spec) and forbids_overlap(spec))
-    )

@@ -382,7 +382,7 @@ def test_volume_of_one_member_is_not_used_by_the_others(world: World) -> None:
         ((THREE, MEMBERS), "{name: all, driver: shared}", "all members"),
         ((THREE, HOSTNAME), PER_SLOT, ""),
         ((THREE, MEMBERS), "{name: shop_data}", ""),
-        ((THREE,), "", ""),
+        ((THREE,), "", "replicas on the same node"),
     ],
 )
 def test_warns_if_slots_share_files(keys: tuple[str, ...], volume: str, writers: str) -> None:
