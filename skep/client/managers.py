@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.client.calls import ResourceClient
 from skep.client.errors import InvalidArgument, NotFound, Unavailable
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, matches_id
 from skep.domain.messages.managers import (
     AddManagerRequest,
     ChangeManagersResponse,
@@ -163,7 +163,7 @@ def find(managers: tuple[ManagerView, ...], ref: str) -> ManagerView:
         InvalidArgument: Several managers match.
     """
     exact = [manager for manager in managers if ref in (manager.name, manager.node_id)]
-    matches = exact or [manager for manager in managers if ref and manager.node_id.startswith(ref)]
+    matches = exact or [manager for manager in managers if matches_id(ref, manager.node_id)]
     if len(matches) == 1:
         return matches[0]
     names = ", ".join(manager.name for manager in managers)

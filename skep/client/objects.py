@@ -1,7 +1,8 @@
 """Operations on nodes, services, tasks and networks.
 
-A `ref` is a name, an ID, or a unique ID prefix. Reads are linearizable: they see every write that
-was acknowledged earlier. With `allow_stale`, they return the connected manager's local state.
+A `ref` is a name, an ID, or a unique ID prefix of at least 12 characters. Reads are linearizable:
+they see every write that was acknowledged earlier. With `allow_stale`, they return the connected
+manager's local state.
 """
 
 from __future__ import annotations

@@ -121,3 +121,15 @@ def unwrap_type(annotation: Any) -> Any:
         assert len(inner) == 1, annotation
         return unwrap_type(inner[0])
     return annotation
+
+
+ID_SHOWN = 12
+"""The number of characters of an ID that Skep displays."""
+
+
+def matches_id(ref: str, object_id: str) -> bool:
+    """Return whether `ref` is an ID, or a prefix that is at least as long as the displayed one.
+
+    A shorter prefix could be a mistyped or missing name, and select an unrelated object.
+    """
+    return ref == object_id or (len(ref) >= ID_SHOWN and object_id.startswith(ref))

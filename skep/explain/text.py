@@ -8,9 +8,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from skep.domain.base import SECOND_NS
+from skep.domain.base import ID_SHOWN, SECOND_NS
 
-ID_SHOWN = 12
 NAMES_SHOWN = 6
 
 

@@ -25,7 +25,7 @@ from skep.manager.api.dockerapi.context import CONTROL, Context
 from skep.manager.api.dockerapi.core import requests
 from skep.manager.api.dockerapi.core.cluster import cluster_index
 from skep.manager.api.dockerapi.core.errors import OutOfSequence
-from skep.manager.api.dockerapi.core.filters import resolve
+from skep.manager.api.dockerapi.core.filters import resolve, resolve_for_removal
 from skep.manager.api.dockerapi.core.nodes import node_index
 from skep.manager.api.dockerapi.core.predefined_networks import is_predefined
 from skep.manager.api.dockerapi.core.services import spec_index
@@ -250,7 +250,7 @@ class WriteHandlers:
     ) -> Callable[[Request, str], Awaitable[Response]]:
         async def remove(request: Request, ref: str) -> Response:
             await self._context.authorize(method)
-            row = resolve(self._context.tables, kind, ref)
+            row = resolve_for_removal(self._context.tables, kind, ref)
             if isinstance(row, Network) and is_predefined(row):
                 message = f"{row.name} is a pre-defined network and cannot be removed"
                 raise CallError(Code.PERMISSION_DENIED, message)
@@ -292,7 +292,7 @@ class WriteHandlers:
 
     async def _remove_node(self, request: Request, ref: str) -> Response:
         await self._context.authorize("RemoveNode")
-        node = resolve(self._context.tables, Node, ref)
+        node = resolve_for_removal(self._context.tables, Node, ref)
         removal = control.RemoveNodeRequest(
             request_id=self._new_id(), ref=node.id, force=request.flag("force")
         )

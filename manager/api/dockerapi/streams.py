@@ -61,7 +61,9 @@ class StreamHandlers:
 
     async def _task_logs(self, request: Request, ref: str) -> Response:
         await self._context.authorize("GetTask")
-        return await self._logs_of_task(find(self._context.tables, Task, ref), request)
+        return await self._logs_of_task(
+            find(self._context.tables, Task, ref, any_prefix=True), request
+        )
 
     async def _container_logs(self, request: Request, ref: str) -> Response:
         await self._context.authorize("GetTask")

@@ -14,7 +14,12 @@ from skep.domain.spec.storage import SHARED
 from skep.errors import CallError, Code
 from skep.manager.api.dockerapi.calls import Calls
 from skep.manager.api.dockerapi.context import CONTROL, Context
-from skep.manager.api.dockerapi.core.filters import normalize_bools, parse_filters, resolve
+from skep.manager.api.dockerapi.core.filters import (
+    normalize_bools,
+    parse_filters,
+    resolve,
+    resolve_for_removal,
+)
 from skep.manager.api.dockerapi.core.volumes import (
     ANONYMOUS,
     volume_object,
@@ -59,7 +64,7 @@ class VolumeHandlers:
         """
         await self._context.authorize("RemoveVolume")
         try:
-            row = resolve(self._context.tables, Volume, ref)
+            row = resolve_for_removal(self._context.tables, Volume, ref)
             if row.driver == SHARED:
                 await self._delete_shared(row)
             await self._remove_row("RemoveVolume", row)

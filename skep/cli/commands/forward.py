@@ -20,6 +20,7 @@ from skep.client import Cluster
 from skep.client.execution import CHUNK_BYTES
 from skep.client.forwarding import Connection
 from skep.domain.address import format_address
+from skep.domain.base import matches_id
 from skep.domain.rows.objects import Task
 from skep.errors import PORT_CLOSED
 
@@ -95,7 +96,7 @@ class _Forwarder:
         self.task = task
         self._cluster = cluster
         # A task's ID cannot be followed, but its slot can.
-        self._ref = task.name if task.id.startswith(ref) else ref
+        self._ref = task.name if matches_id(ref, task.id) else ref
         self._connecting = asyncio.Semaphore(CONNECTING_LIMIT)
         self._relays: set[asyncio.Future[None]] = set()
 

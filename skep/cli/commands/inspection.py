@@ -9,7 +9,7 @@ from skep.cli.cluster import session
 from skep.cli.options import InspectOptions
 from skep.cli.terminal import output
 from skep.cli.views import gotemplate
-from skep.client import Cluster
+from skep.client import Cluster, NotFound
 from skep.listing.objects import to_json_value
 
 V = TypeVar("V")
@@ -31,8 +31,16 @@ def inspect(
     """
     template = gotemplate.from_options(options)
 
+    async def get_by_any_prefix(cluster: Cluster, ref: str) -> V:
+        try:
+            return await get(cluster, ref)
+        except NotFound as error:
+            if "id" not in error.details:
+                raise
+            return await get(cluster, error.details["id"])
+
     async def script(cluster: Cluster) -> None:
-        views = [await get(cluster, ref) for ref in options.refs]
+        views = [await get_by_any_prefix(cluster, ref) for ref in options.refs]
         if options.pretty:
             print("\n\n".join(await pretty(cluster, views)))
         elif template is not None:

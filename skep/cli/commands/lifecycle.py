@@ -33,9 +33,6 @@ def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skip
     stack = options.name or _project_name(options.files)
 
     async def script(cluster: Cluster) -> None:
-        # Managers also accept an ID prefix, which a short project name may happen to be.
-        if not options.name and (await cluster.stacks.get(stack)).name != stack:
-            raise Failure(f"stack {stack!r} not found", Exit.REFUSED)
         response = await choose(cluster)(stack, options.services)
         if options.ignore_budget and response.changed:
             await cluster.budgets.override(OverrideScope.STACK, stack, services=response.changed)

@@ -11,7 +11,7 @@ from skep.cli.parser.volume_backup import BackupListOptions, BackupRemoveOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster, OperationFailed
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, matches_id
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.rows.operations import Operation
@@ -154,7 +154,7 @@ async def rm(cluster: Cluster, options: BackupRemoveOptions) -> None:
     backups = (await cluster.backups.list()).backups
     selected = {}
     for ref in options.refs:
-        matches = [backup for backup in backups if ref and backup.id.startswith(ref)]
+        matches = [backup for backup in backups if matches_id(ref, backup.id)]
         if len(matches) != 1:
             problem = "is ambiguous" if matches else "not found"
             raise Failure(f"backup {ref!r} {problem}; see 'skep backup ls'", Exit.USAGE)

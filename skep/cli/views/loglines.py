@@ -7,9 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
-from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.base import ID_SHOWN, SECOND_NS, TaskId
 from skep.domain.messages.logs import LogEvent, LogLine
-from skep.explain.text import ID_SHOWN
 
 GAP = b"    | "
 # Excludes red, which suggests errors, and black and white, which may match the background.

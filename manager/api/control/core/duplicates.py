@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from skep.domain.base import replace
+from skep.domain.base import matches_id, replace
 from skep.domain.messages.control import AcceptDuplicateRequest, DismissDuplicateRequest
 from skep.domain.rows.nodes import Duplicate, Node, NodeState
 from skep.errors import CallError, Code
@@ -62,7 +62,7 @@ def _select(node: Node, ref: str) -> Duplicate:
     if not node.duplicates:
         raise CallError(Code.NOT_FOUND, f"node {node.name!r} has no duplicate")
     matches = [duplicate for duplicate in node.duplicates if duplicate.machine.address == ref] or [
-        duplicate for duplicate in node.duplicates if duplicate.id.startswith(ref)
+        duplicate for duplicate in node.duplicates if not ref or matches_id(ref, duplicate.id)
     ]
     if len(matches) == 1:
         return matches[0]

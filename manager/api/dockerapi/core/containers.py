@@ -75,7 +75,7 @@ def find_task_by_container(view: View, ref: str, *, match_hostname: bool = True)
         raise CallError(Code.INVALID_ARGUMENT, message)
     not_found = CallError(Code.NOT_FOUND, f"No such container: {ref[:80]}")
     try:
-        task = find(view, Task, ref)
+        task = find(view, Task, ref, any_prefix=True)
     except CallError as error:
         raise not_found if error.code is Code.NOT_FOUND else error from None
     if task.id.startswith(ref) and not (match_hostname and ref == default_hostname(task.id)):

@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from skep.domain.base import ID_SHOWN, matches_id
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
@@ -96,6 +97,15 @@ def scan(
     for row in rows:
         is_match = all(predicates[name](view, row, values) for name, values in filters.items())
         yield row if is_match else None
+
+
+def resolve_for_removal(view: View, kind: type[R], ref: str) -> R:
+    """Like `resolve`, but reject an ID prefix that is shorter than the one that Docker displays."""
+    row = resolve(view, kind, ref)
+    if row.id.startswith(ref) and not matches_id(ref, row.id) and getattr(row, "name", "") != ref:
+        hint = f"an ID prefix must have at least {ID_SHOWN} characters"
+        raise CallError(Code.NOT_FOUND, f"{KINDS[kind]} {ref} not found; {hint}")
+    return row
 
 
 def resolve(view: View, kind: type[R], ref: str) -> R:

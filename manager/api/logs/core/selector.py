@@ -60,9 +60,9 @@ def select(view: View, request: ReadLogsRequest) -> Selection:
     if request.tail is not None and not 0 <= request.tail <= TAIL_LIMIT:
         raise Rejected(f"tail: must be between 0 and {TAIL_LIMIT}", field="tail")
     return Selection(
-        tuple(find(view, Service, ref).id for ref in request.services),
-        tuple(find(view, Task, ref).id for ref in request.tasks),
-        tuple(find(view, Stack, ref).id for ref in request.stacks),
+        tuple(find(view, Service, ref, any_prefix=True).id for ref in request.services),
+        tuple(find(view, Task, ref, any_prefix=True).id for ref in request.tasks),
+        tuple(find(view, Stack, ref, any_prefix=True).id for ref in request.stacks),
     )
 
 

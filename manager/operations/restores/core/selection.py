@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from skep.domain.base import matches_id
 from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries
 from skep.domain.rows.objects import Cluster, Service, Volume
@@ -57,7 +58,7 @@ def select_backup(
     backups = [
         backup
         for backup in list_backups(view, series)
-        if backup.id.startswith(request.backup)
+        if (not request.backup or matches_id(request.backup, backup.id))
         and (request.at_ns is None or backup.taken_at_ns <= request.at_ns)
     ]
     if not backups:

@@ -1,4 +1,4 @@
-"""Looks up objects by ID, name or unique ID prefix.
+"""Looks up objects by name, ID, or the ID prefix that Skep displays.
 
 A stack's services and their tasks can also be found without the stack prefix, if the match is
 unique.
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar, cast
 
+from skep.domain.base import ID_SHOWN, matches_id
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code
@@ -21,11 +22,15 @@ SHOWN_LIMIT = 5
 SHOWN_CHARACTERS = 80
 
 
-def find(view: View, kind: type[R], ref: str) -> R:
+def find(view: View, kind: type[R], ref: str, *, any_prefix: bool = False) -> R:
     """Return the object that `ref` refers to.
 
+    Clients look an object up and then change it by its ID, so even reads reject a short ID prefix.
+    Set `any_prefix` only for a result that cannot lead to a change.
+
     Raises:
-        CallError: NOT_FOUND if nothing matches; INVALID_ARGUMENT if `ref` is empty or ambiguous.
+        CallError: NOT_FOUND if nothing matches, with the detail "id" if `ref` is a unique prefix
+            that is too short; INVALID_ARGUMENT if `ref` is empty or ambiguous.
     """
     kind_name = KINDS[kind]
     if not ref:
@@ -39,7 +44,8 @@ def find(view: View, kind: type[R], ref: str) -> R:
         named = view.named(kind, ref)
         if named is not None:
             return named
-    matches = [row for row in view.all(kind) if row.id.startswith(ref)]
+    prefixed = [row for row in view.all(kind) if row.id.startswith(ref)]
+    matches = [row for row in prefixed if any_prefix or matches_id(ref, row.id)]
     if kind is Service:
         matches = [row for row in view.all(kind) if _matches_short_name(row, ref)] or matches
     if kind is Task and not matches:
@@ -55,7 +61,11 @@ def find(view: View, kind: type[R], ref: str) -> R:
             "ID prefix",
             {"field": "ref"},
         )
-    raise CallError(Code.NOT_FOUND, f"{kind_name} {ref[:SHOWN_CHARACTERS]!r} not found")
+    message = f"{kind_name} {ref[:SHOWN_CHARACTERS]!r} not found"
+    if len(prefixed) == 1:
+        message += f"; an ID prefix must have at least {ID_SHOWN} characters"
+        raise CallError(Code.NOT_FOUND, message, {"id": prefixed[0].id})
+    raise CallError(Code.NOT_FOUND, message)
 
 
 def _matches_short_name(row: Object, ref: str) -> bool:
