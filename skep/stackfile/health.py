@@ -8,7 +8,7 @@ from typing import Any
 from skep.domain.base import replace
 from skep.domain.options.health import CHECK, HEALTH, READY_DEFAULTS
 from skep.domain.options.option import Option
-from skep.domain.spec.service import DOCKER, HealthCheck
+from skep.domain.spec.service import DOCKER, INHERITED_TIMINGS, HealthCheck
 from skep.stackfile import keys
 from skep.stackfile.reader import USE_DOCKER_HINT, Cursor, Fields
 
@@ -27,7 +27,9 @@ def read_health(cursor: Cursor) -> HealthCheck:
             "healthcheck without test",
             f"there is no image to inherit a test from: add 'test', or {USE_DOCKER_HINT}",
         )
-    return HealthCheck(test=test, **_read_timings(fields))
+    timings = _read_timings(fields)
+    unset = () if test else tuple(name for name in INHERITED_TIMINGS if name not in timings)
+    return HealthCheck(test=test, unset=unset, **timings)
 
 
 def read_ready(cursor: Cursor) -> HealthCheck | None:

@@ -212,9 +212,7 @@ def _mount_settings(fields: Fields, context: StackContext) -> dict[str, Any]:
 
 def _build_spec(cursor: Cursor, name: str, settings: dict[str, Any]) -> ServiceSpec:
     """Build a spec from the given settings. A value of None keeps the default."""
-    # A container without a stop signal uses its image's.
-    run_spec = RunSpec(stop_signal="") if cursor.engine == DOCKER else RunSpec()
-    spec = ServiceSpec(name=name, task=TaskSpec(run=run_spec, engine=cursor.engine))
+    spec = ServiceSpec(name=name, task=TaskSpec(run=RunSpec(), engine=cursor.engine))
     for field, value in settings.items():
         if value is not None:
             spec = with_value(spec, field, value)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from skep.domain.base import replace
 from skep.domain.fencing import without_default_fencing
 from skep.domain.members import SLOT
+from skep.domain.options.health import HEALTH
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS
 from skep.domain.options.option import to_stack_file, with_value
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
@@ -24,6 +25,7 @@ from skep.domain.releases import without_steps
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import (
     DOCKER,
+    INHERITED_TIMINGS,
     PROCESS,
     Fencing,
     NetworkSpec,
@@ -258,15 +260,19 @@ def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
 
 
 def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
-    has_templates, defaults = False, DEFAULT_SPEC
+    has_templates = False
     spec = without_default_fencing(spec)
     if spec.task.engine == DOCKER:
         run, has_templates = unescape_braces(spec.task.run)
         spec = with_value(spec, "task.run", run)
-        # A container without a stop signal uses its image's.
-        defaults = with_value(DEFAULT_SPEC, "task.run.stop_signal", "")
     run = spec.task.run
-    definition = to_stack_file(spec, SERVICE, defaults)
+    definition = to_stack_file(spec, SERVICE, DEFAULT_SPEC)
+    if run.health is not None and not run.health.test:
+        # These override the image's timings even if they have the default values.
+        for option in HEALTH:
+            if option.field in INHERITED_TIMINGS and option.field not in run.health.unset:
+                value = option.type.write(getattr(run.health, option.field))
+                definition.setdefault("healthcheck", {})[option.key] = value
     definition |= {
         "networks": _uses(spec.task.networks, short_name, names.networks),
         "volumes": MOUNTS.write(

@@ -60,7 +60,8 @@ def read_service(
         spec = service_from_docker(data, network_name=lambda ref: network_names.get(ref, ref))
         # Explicit defaults matter only to Docker clients, and stack files cannot express them.
         spec = replace(spec, written_defaults=())
-        return spec if spec.task.run.health is None else with_value(spec, _UNSET, ())
+        health = spec.task.run.health
+        return with_value(spec, _UNSET, ()) if health is not None and health.test else spec
 
     spec, unsupported = read_leniently(read, data)
     if spec is None:

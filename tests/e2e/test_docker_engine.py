@@ -246,6 +246,11 @@ def test_image_stop_signal_is_used(tmp_path: Path, docker: Dockerd) -> None:
         await bench.wait_for_output("t2", "up")
         await bench.engine.stop(TaskId("t2"), StopPolicy(signal="", grace_ns=30 * SECOND_NS))
         assert (await bench.wait_for_exit("t2")).exit_code == 7
+        line = f"trap 'exit 8' TERM; {line}"
+        await bench.run("t3", "sh", "-c", line, image=image, stop_signal="SIGTERM", grace_s=30.0)
+        await bench.wait_for_output("t3", "up")
+        await bench.engine.stop(TaskId("t3"))
+        assert (await bench.wait_for_exit("t3")).exit_code == 8
 
     on_bench(tmp_path, docker, body)
 

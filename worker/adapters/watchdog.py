@@ -18,7 +18,7 @@ from pathlib import Path
 
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.signals import parse_signal
-from skep.domain.spec.service import DOCKER, TaskSpec
+from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, DOCKER, TaskSpec
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.adapters.procfs import read_stat
 from skep.worker.engine.core.procstat import Stat
@@ -119,7 +119,7 @@ class FencingWatchdogs:
 
     def _arguments(self, spec: TaskSpec, stat: Stat, lock: Path) -> tuple[str, ...]:
         limit_s = math.ceil((spec.stop_after_disconnect_ns or 0) / SECOND_NS) + EXTRA_DELAY_S
-        signal = parse_signal(spec.run.stop_signal or "SIGTERM", "stop_signal")
+        signal = parse_signal(spec.run.stop_signal or DEFAULT_STOP_SIGNAL, "stop_signal")
         grace_s = spec.run.stop_grace_ns // SECOND_NS
         arguments = (stat.pid, stat.start_ticks, self._contact_path, limit_s, signal, grace_s, lock)
         return tuple(map(str, arguments))

@@ -26,6 +26,7 @@ from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.modes import NO_REPLICAS, scaling_error
 from skep.domain.spec.service import (
     DOCKER,
+    INHERITED_TIMINGS,
     PROCESS,
     DisruptionBudget,
     EndpointMode,
@@ -66,9 +67,7 @@ Edit = Callable[[ServiceSpec], ServiceSpec]
 
 def build_spec(options: ServiceCreateOptions, engine: str = PROCESS) -> ServiceSpec:
     """Build the spec for `service create` with the given engine. Raises Failure."""
-    # A container without a stop signal uses the image's default.
-    bare = RunSpec(stop_signal="") if engine == DOCKER else RunSpec()
-    run = replace(bare, **_new_command(options, engine))
+    run = RunSpec(**_new_command(options, engine))
     mode = ServiceMode.REPLICATED_JOB if options.schedule else ServiceMode.REPLICATED
     spec = ServiceSpec(name=options.name, task=TaskSpec(run=run, engine=engine), mode=mode)
     return _shared_edit(options)(_apply_list_changes(spec, lists.changes(options, is_new=True)))
@@ -293,6 +292,9 @@ def _checks_edit(options: ServiceSpecOptions, specified: Sequence[tuple[str, Any
             spec = with_value(spec, "task.run.health", HealthCheck(test=("NONE",)))
         elif has_health_flags:
             spec = _with_health(spec, has_test=f"{_HEALTH}test" in dict(specified))
+            unset = value_at(spec, f"{_HEALTH}unset")
+            remaining = (name for name in unset if f"{_HEALTH}{name}" not in dict(specified))
+            spec = with_value(spec, f"{_HEALTH}unset", tuple(remaining))
         if options.no_ready:
             spec = with_value(spec, "task.run.ready", None)
         elif has_ready_flags:
@@ -310,7 +312,11 @@ def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
     if spec.task.engine != DOCKER and not has_test:
         raise Failure("the service has no health check to modify; add --health-cmd", Exit.USAGE)
     # A container without a test inherits the one from its image.
-    return with_value(spec, "task.run.health", replace(old or HealthCheck(), test=()))
+    return with_value(
+        spec,
+        "task.run.health",
+        replace(old or HealthCheck(), test=(), unset=() if has_test else INHERITED_TIMINGS),
+    )
 
 
 def _with_ready(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:

@@ -18,7 +18,15 @@ from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.imagename import with_digest
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.service import HealthCheck, Resources, ServiceMode, ServiceSpec, UpdatePolicy
+from skep.domain.spec.service import (
+    DEFAULT_STOP_SIGNAL,
+    DOCKER,
+    HealthCheck,
+    Resources,
+    ServiceMode,
+    ServiceSpec,
+    UpdatePolicy,
+)
 from skep.explain import canary, datapaths, jobs, state
 from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
@@ -188,6 +196,7 @@ def _policy(name: str, policy: UpdatePolicy, order: str, action: str) -> Iterato
 def _task(spec: ServiceSpec) -> Iterator[Line]:
     task = spec.task
     run, restart, placement = task.run, task.restart, task.placement
+    default_signal = IMAGE_DEFAULT if task.engine == DOCKER else DEFAULT_STOP_SIGNAL
     yield 0, "Task", ""
     yield 1, "Image", with_digest(run.image, run.image_digest) or None
     yield 1, "Entrypoint", shlex.join(run.command) or None
@@ -198,7 +207,7 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
     yield (
         1,
         "Stop",
-        f"{run.stop_signal or IMAGE_DEFAULT}, {duration_text(run.stop_grace_ns)} grace period",
+        f"{run.stop_signal or default_signal}, {duration_text(run.stop_grace_ns)} grace period",
     )
     drain = duration_text(drain_timeout_ns(spec))
     yield 1, "Drain", f"up to {drain} for in-flight requests before stopping"

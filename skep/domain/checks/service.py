@@ -348,11 +348,6 @@ def _check_run(run: RunSpec, field: str, engine: str, labels: Pairs) -> None:
         )
     check_hooks(run, field, engine)
     check_templates(run, field, labels)
-    # A container without a stop signal uses the image's.
-    if not run.stop_signal and engine == PROCESS:
-        raise invalid_field(
-            f"{field}.stop_signal", "unknown signal ''; use a signal such as SIGTERM"
-        )
 
 
 def check_request_id(request: Struct) -> None:

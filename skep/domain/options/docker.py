@@ -204,7 +204,7 @@ def _normalize(data: Any) -> dict[str, Any]:
 def _read(data: Any) -> ServiceSpec:
     fields = from_docker(data, SERVICE)
     has_health_check = not is_empty(find(data, "TaskTemplate.ContainerSpec.Healthcheck"))
-    run = RunSpec(stop_signal="", health=HealthCheck() if has_health_check else None)
+    run = RunSpec(health=HealthCheck() if has_health_check else None)
     with within("Name"):
         name = text(find(data, "Name") or "")
     spec = ServiceSpec(name=name, task=TaskSpec(run=run, engine=DOCKER))
@@ -306,8 +306,6 @@ def _apply_update(
     if value_at(new, _SECURITY) != value_at(base, _SECURITY):
         preserved = [word for word in value_at(current, _SECURITY) if not _is_known_to(api, word)]
         spec = with_value(spec, _SECURITY, (*preserved, *value_at(new, _SECURITY)))
-    if spec.task.engine == PROCESS and not spec.task.run.stop_signal:
-        spec = with_value(spec, "task.run.stop_signal", RunSpec().stop_signal)
     return spec
 
 

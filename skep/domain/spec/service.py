@@ -19,6 +19,7 @@ from skep.domain.spec.order import Dependency
 from skep.domain.spec.storage import FileReference, LocalPath, Mount
 
 NAMESPACE = "default"
+DEFAULT_STOP_SIGNAL = "SIGTERM"
 # The default retry limit for tasks of a scheduled job, as in Kubernetes. A run with unlimited
 # retries would block all later runs.
 SCHEDULED_ATTEMPTS = 6
@@ -181,6 +182,10 @@ class NetworkUse(Struct, frozen=True, kw_only=True):
     """A fixed virtual IP for the service, in the network's subnet."""
 
 
+INHERITED_TIMINGS = ("interval_ns", "timeout_ns", "start_interval_ns", "retries")
+"""The possible values of `HealthCheck.unset`. As in Docker, a start period of 0 is always unset."""
+
+
 class HealthCheck(Struct, frozen=True, kw_only=True):
     """The health check of a service's tasks.
 
@@ -200,8 +205,8 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
     """Failures during this initial period are not counted."""
     start_interval_ns: int = 5 * SECOND_NS
     unset: tuple[str, ...] = ()
-    """The fields that a Docker API client omitted. They are also omitted in responses, because
-    Ansible would treat an inserted default as a change.
+    """The timings that were omitted. A check without a test takes them from the image. They are
+    also omitted in Docker API responses, because Ansible would treat a default as a change.
     """
 
     @property
@@ -323,7 +328,8 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     env: Pairs = ()
     working_dir: str = ""
     user: str = ""
-    stop_signal: str = "SIGTERM"
+    stop_signal: str = ""
+    """Defaults to the image's stop signal, or else to `DEFAULT_STOP_SIGNAL`."""
     stop_grace_ns: int = 10 * SECOND_NS
     """Time between the stop signal and killing the task."""
     health: HealthCheck | None = None

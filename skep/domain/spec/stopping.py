@@ -11,7 +11,7 @@ class StopPolicy(Struct, frozen=True, kw_only=True):
     """Task termination settings. Engines use only `signal` and `grace_ns`."""
 
     signal: str
-    """The stop signal. If empty, the task's original stop signal is used, such as the image's."""
+    """The stop signal. If empty, the image's stop signal or SIGTERM is used."""
     grace_ns: int
     """Time between the signal and killing the task."""
     drain_timeout_ns: int | None = None

@@ -126,7 +126,25 @@ def test_a_project_name_is_not_an_id_prefix(
     assert project.skep("deploy") == 0
     [stack] = project.cluster.all(Stack)
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", stack.id[:2])
-    assert project.skep("stop") == Exit.REFUSED
+    assert project.skep("stop") == Exit.ERROR
+    assert "not found" in project.err
+
+
+def test_only_inspect_accepts_a_short_id_prefix(project: Shell) -> None:
+    assert project.skep("deploy") == 0
+    [stack], [service, *_] = project.cluster.all(Stack), project.cluster.all(Service)
+    short = service.id[:11]
+    commands = (f"service rm {short}", f"service scale {short}=0", f"service restart {short}")
+    for command in (
+        f"stack rm {stack.id[0]}",
+        f"stack rm --volumes --force {stack.id[0]}",
+        *commands,
+    ):
+        assert project.skep(command) == Exit.ERROR
+        assert "not found" in project.err
+    assert [row.is_removing for row in project.cluster.all(Stack)] == [False]
+    assert project.skep(f"service inspect {short}") == 0
+    assert project.skep(f"stack rm --detach {stack.id[:12]}") == 0
 
 
 def test_down_is_rejected_if_dotenv_names_the_files(project: Shell) -> None:

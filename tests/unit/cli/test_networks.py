@@ -584,7 +584,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
     ]
     db = task(shell, "shop_db.1")
     assert diagnose_requests(shell) == [("web", db.id)]
-    report = json.loads(output_of(shell, f"network why web --from {db.id[:8]} --format json"))
+    report = json.loads(output_of(shell, f"network why web --from {db.id[:12]} --format json"))
     assert report["endpoints"][0]["latency_s"] == pytest.approx(0.0003)
     assert report["advice"]
 

@@ -652,9 +652,13 @@ def test_container_defaults_to_the_stop_signal_and_health_check_of_its_image() -
     assert container_run_spec("web:1").stop_signal == ""
     assert container_run_spec("--stop-signal", "QUIT", "web:1").stop_signal == "SIGQUIT"
     spec = container_service("--health-interval", "1s", "web:1")
-    assert spec.task.run.health == HealthCheck(interval_ns=S)
+    assert spec.task.run.health == HealthCheck(
+        interval_ns=S, unset=("timeout_ns", "start_interval_ns", "retries")
+    )
     disabled = update(spec, "--no-healthcheck")
-    assert update(disabled, "--health-retries", "2").task.run.health == HealthCheck(retries=2)
+    assert update(disabled, "--health-retries", "3").task.run.health == HealthCheck(
+        unset=("interval_ns", "timeout_ns", "start_interval_ns")
+    )
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def test_config_or_secret_lifecycle(shell: Shell, kind: str) -> None:
     assert f"{kind} 'hello' is used by service web; remove or update that service" in shell.err
     assert shell.rows(f"{kind} ls")[0]["services"] == 1
     assert shell.skep("service rm web") == 0
-    assert shell.skep(f"{kind} rm {row.id[:6]}") == 0
+    assert shell.skep(f"{kind} rm {row.id[:12]}") == 0
     assert shell.out == "hello\n"
     assert shell.rows(f"{kind} list") == []
     assert shell.skep(f"{kind} remove hello") == 1

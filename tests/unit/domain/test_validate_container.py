@@ -80,7 +80,6 @@ REJECTED: list[tuple[ServiceSpec, str, str]] = [
     (run(args=("",)), "spec.task.run.command", "executable name must not be empty"),
     (run(health=HealthCheck(test=("",))), "spec.task.run.health.test", "must start with"),
     (process(health=HealthCheck()), "spec.task.run.health.test", "must start with"),
-    (process(stop_signal=""), "spec.task.run.stop_signal", "unknown signal"),
     (
         process(container=ContainerSpec(init=False)),
         f"{C}.init",

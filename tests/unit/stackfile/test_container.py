@@ -283,7 +283,9 @@ def test_empty_entrypoint_clears_image_entrypoint() -> None:
 
 
 def test_health_check_can_inherit_test_from_image() -> None:
-    assert run_of("healthcheck: {retries: 5}").health == HealthCheck(retries=5)
+    assert run_of("healthcheck: {retries: 5}").health == HealthCheck(
+        retries=5, unset=("interval_ns", "timeout_ns", "start_interval_ns")
+    )
     assert run_of("healthcheck: {disable: true}").health == HealthCheck(test=("NONE",))
 
 

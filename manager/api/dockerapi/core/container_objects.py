@@ -170,7 +170,7 @@ def _config(task: Task, run: RunSpec) -> dict[str, Any]:
         "Cmd": list(run.args) or None,
         "WorkingDir": run.working_dir,
     }
-    if run.stop_signal not in ("", RunSpec().stop_signal):
+    if run.stop_signal:
         config["StopSignal"] = run.stop_signal
     if run.health is not None:
         config["Healthcheck"] = _health_check(run.health)

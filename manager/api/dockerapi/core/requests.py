@@ -18,7 +18,7 @@ from skep.domain.options.option import find
 from skep.domain.options.values import encryption, name_problem
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Secret, Service
-from skep.domain.spec.service import DOCKER, PROCESS, NetworkSpec, RunSpec, ServiceSpec
+from skep.domain.spec.service import DOCKER, PROCESS, NetworkSpec, ServiceSpec
 from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import Rejected
@@ -68,10 +68,7 @@ def spec_for_new_service(view: View, spec: ServiceSpec) -> ServiceSpec:
         DOCKER in worker.engines or lookup(worker.attributes, DOCKER) for worker in workers
     ):
         return spec
-    run = replace(spec.task.run, stop_signal=spec.task.run.stop_signal or RunSpec().stop_signal)
-    return _strip_container_defaults(
-        replace(spec, task=replace(spec.task, engine=PROCESS, run=run))
-    )
+    return _strip_container_defaults(replace(spec, task=replace(spec.task, engine=PROCESS)))
 
 
 def _strip_container_defaults(spec: ServiceSpec) -> ServiceSpec:

@@ -127,7 +127,7 @@ def start_watcher(tx: Transaction, service_id: str, new_id: Callable[[], str]) -
     request = StartOneOffRequest(request_id="", ref=service.id, spec=OneOffSpec(entrypoint=_SLEEP))
     watcher = create_run(tx, request, new_id)
     task = watcher.service.spec.task
-    run = replace(task.run, stop_signal="SIGTERM", stop_grace_ns=SECOND_NS)
+    run = replace(task.run, stop_signal="", stop_grace_ns=SECOND_NS)
     spec = replace(watcher.service.spec, task=replace(task, run=run, reservations=Resources()))
     one_off = replace(watcher.one_off, watched_revision=service.revision)
     tx.update(replace(watcher.service, spec=spec, one_off=one_off))

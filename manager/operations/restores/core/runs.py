@@ -120,7 +120,7 @@ def start_run(step: Step[Restore], part: RestorePart, dump_index: int = 0) -> No
 
 
 def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestorePart) -> TaskSpec:
-    run = replace(task.run, stop_signal="SIGTERM")
+    run = replace(task.run, stop_signal="")
     if part.is_dump:
         grace_ns = max(original.stop_grace_ns, MIN_STOP_GRACE_NS)
         run = replace(original, mounts=run.mounts, ready=None, leader=None, stop_grace_ns=grace_ns)

@@ -45,7 +45,6 @@ from skep.worker.engine.docker.adapters.removal import remove_container, remove_
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker, TrackedTask
 from skep.worker.engine.docker.adapters.watch import ContainerWatcher
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
-from skep.worker.engine.docker.core.create import stop_signal
 from skep.worker.engine.docker.core.description import (
     build_attributes,
     data_paths,
@@ -464,8 +463,7 @@ class DockerEngine:
         record = task.record
 
         async def send(name: str) -> None:
-            signal = stop_signal(name, record.image_stop_signal)
-            number = parse_signal(signal, "stop_signal")
+            number = parse_signal(name or record.image_stop_signal, "stop_signal")
             await self._api.kill(record.container_id, str(number))
 
         return StopActions(

@@ -17,7 +17,7 @@ from skep.domain.rows.problems import ProblemCode
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import per_replica
-from skep.domain.spec.service import RunSpec
+from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, RunSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
 from skep.worker.engine.core.causes import TaskRejected, build_cause
@@ -42,7 +42,6 @@ from skep.worker.engine.docker.core.records import (
 DNS_OPTIONS = ("ndots:0",)
 # Mount points of the cgroup v2 hierarchy in hybrid and unified mode.
 CGROUP_ROOTS = ("/sys/fs/cgroup/unified/", "/sys/fs/cgroup/")
-DEFAULT_STOP_SIGNAL = RunSpec().stop_signal
 
 
 @dataclass(frozen=True)
@@ -84,16 +83,11 @@ def container_name(assignment: Assignment) -> str:
     return assignment.task.full_name
 
 
-def stop_signal(requested: str, image_stop_signal: str) -> str:
-    """Return the service's stop signal, or the image's if the service uses the default."""
-    return image_stop_signal if requested in ("", DEFAULT_STOP_SIGNAL) else requested
-
-
 def build_record(inputs: ContainerInputs) -> ContainerRecord:
     """Build the persistent record for a container."""
     task = inputs.assignment.task
     image_stop_signal = inputs.image.stop_signal or DEFAULT_STOP_SIGNAL
-    signal = stop_signal(inputs.run.stop_signal, image_stop_signal)
+    signal = inputs.run.stop_signal or image_stop_signal
     for signal_name in (signal, image_stop_signal):
         parse_signal(signal_name, "spec.task.run.stop_signal")
     return ContainerRecord(

@@ -175,14 +175,18 @@ def _normalize_architecture(architecture: str) -> str:
 def merge_health_checks(spec: HealthCheck | None, image: HealthCheck | None) -> HealthCheck | None:
     """Return a container's effective health check, or None if it has none.
 
-    The spec takes precedence over the image. A spec without a test overrides only those image
-    timings that it sets to non-default values.
+    The spec takes precedence over the image. A spec without a test overrides only the image's
+    timings that it sets.
     """
     check = image
     if spec is not None and spec.test:
         check = spec
     elif spec is not None and image is not None:
         timings = {name: getattr(spec, name) for name in _TIMINGS}
-        changes = {n: value for n, value in timings.items() if value != getattr(_DEFAULTS, n)}
+        changes = {
+            name: value
+            for name, value in timings.items()
+            if value and (name not in spec.unset or value != getattr(_DEFAULTS, name))
+        }
         check = replace(image, **changes)
     return None if check is None or check.test[:1] in ((), ("NONE",)) else check

@@ -19,7 +19,7 @@ from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import expand
 from skep.domain.signals import parse_signal
-from skep.domain.spec.service import PROCESS, HealthCheck
+from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, PROCESS, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
@@ -171,7 +171,9 @@ class ProcessEngine:
             if not task.is_running:
                 return
             if task.stop is None or task.stopping is None:
-                prepared = StopPolicy(signal="", grace_ns=task.record.stop_grace_ns)
+                prepared = StopPolicy(
+                    signal=str(task.record.stop_signal), grace_ns=task.record.stop_grace_ns
+                )
                 task.stop = TaskStop(policy or prepared, task.ended)
                 stopping = task.stop.run(task_id, self._stop_actions(task))
                 task.stopping = self._work.spawn(f"engine-stop-{task_id}", stopping)
@@ -439,8 +441,8 @@ class ProcessEngine:
         assert main is not None
 
         async def send(name: str) -> None:
-            """Send the named signal, or the task's configured stop signal if `name` is empty."""
-            number = parse_signal(name, "stop_signal") if name else task.record.stop_signal
+            """Send the named signal, or the default one if `name` is empty."""
+            number = parse_signal(name or DEFAULT_STOP_SIGNAL, "stop_signal")
             proc.signal_main(main, number)
 
         async def kill() -> None:

@@ -15,7 +15,7 @@ from skep.domain.options.templates import expand_run
 from skep.domain.own_names import find_own_names, list_service_names
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
-from skep.domain.spec.service import EndpointMode
+from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, EndpointMode
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.oom import choose_oom_score_adj
@@ -121,7 +121,9 @@ class Preparer:
             argv=run.command + run.args,
             env=self._environment(assignment, user, run.env, attached),
             working_dir=run.working_dir or "/",
-            stop_signal=parse_signal(run.stop_signal, "spec.task.run.stop_signal"),
+            stop_signal=parse_signal(
+                run.stop_signal or DEFAULT_STOP_SIGNAL, "spec.task.run.stop_signal"
+            ),
             stop_grace_ns=run.stop_grace_ns,
             log=run.log,
             limits=limits,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.domain.options.templates import check_templates
 from skep.domain.signals import parse_signal
-from skep.domain.spec.service import PROCESS, RunSpec, ServiceSpec
+from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, PROCESS, RunSpec, ServiceSpec
 from skep.errors import Rejected
 
 
@@ -17,7 +17,7 @@ def check_spec(spec: ServiceSpec) -> None:
     run = spec.task.run
     _check_command(run)
     _check_strings(run)
-    parse_signal(run.stop_signal, "spec.task.run.stop_signal")
+    parse_signal(run.stop_signal or DEFAULT_STOP_SIGNAL, "spec.task.run.stop_signal")
     if run.working_dir and not run.working_dir.startswith(("/", "{{.Node.Router}}")):
         _reject("spec.task.run.working_dir", f'"{run.working_dir}" must start with /')
     check_templates(run)

@@ -56,15 +56,15 @@ def populated_tables() -> Tables:
 
 @pytest.mark.parametrize(("kind", "ref", "id_"), LOOKUPS)
 def test_find_by_name_id_or_prefix(kind: type[Object], ref: str, id_: str) -> None:
-    assert find(populated_tables(), kind, ref).id == id_
+    assert find(populated_tables(), kind, ref, any_prefix=True).id == id_
 
 
 @pytest.mark.parametrize(
     ("kind", "ref", "code", "text"),
     [
-        (Service, "ab", Code.INVALID_ARGUMENT, "service 'ab' is ambiguous: it matches"),
+        (Service, "abc", Code.NOT_FOUND, "an ID prefix must have at least 12 characters"),
         (Service, "one", Code.INVALID_ARGUMENT, "service 'one' is ambiguous: it matches"),
-        (Task, "t", Code.INVALID_ARGUMENT, "task 't' is ambiguous: it matches"),
+        (Task, "t", Code.NOT_FOUND, "task 't' not found"),
         (Node, "n9", Code.NOT_FOUND, "node 'n9' not found"),
         (Task, "web.9", Code.NOT_FOUND, "task 'web.9' not found"),
         (Stack, "", Code.INVALID_ARGUMENT, "name or ID is required"),

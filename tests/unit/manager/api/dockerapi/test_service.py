@@ -317,6 +317,31 @@ def test_create_waits_for_removal_of_object_with_same_name() -> None:
     with_harness(body)
 
 
+def test_only_reads_accept_a_short_id_prefix() -> None:
+    async def body(bench: Harness) -> None:
+        id_ = (await bench.request("POST", "/services/create", WEB))[1]["ID"]
+        assert (await bench.request("GET", f"/services/{id_[:2]}"))[0] == 200
+        assert (await bench.request("DELETE", f"/services/{id_[:11]}"))[0] == 404
+        assert (await bench.request("DELETE", f"/services/{id_[:12]}"))[0] == 200
+
+    with_harness(body)
+
+
+def test_second_writer_is_rejected_or_gets_a_warning() -> None:
+    async def body(bench: Harness) -> None:
+        mounts = [{"Type": "volume", "Source": "data", "Target": "/data"}]
+        task = {"ContainerSpec": {"Image": "db", "Command": ["db"], "Mounts": mounts}}
+        spec, two = {"Name": "db", "TaskTemplate": task}, {"Mode": {"Replicated": {"Replicas": 2}}}
+        await bench.request("POST", "/services/create", spec)
+        version = str((await bench.request("GET", "/services/db"))[1]["Version"]["Index"])
+        _, error = await bench.request("POST", "/services/db/update", spec | two, version=version)
+        assert "single-writer storage" in error["message"]
+        _, created = await bench.request("POST", "/services/create", spec | two | {"Name": "two"})
+        assert "write to the same files in data" in created["Warnings"][0]
+
+    with_harness(body)
+
+
 def test_waiting_for_removal_times_out() -> None:
     async def body(bench: Harness) -> None:
         await bench.request("POST", "/services/create", WEB)

@@ -196,7 +196,7 @@ def test_latest_stop_policy_applies_to_all_tasks() -> None:
     store = MemoryStore()
     store.create(with_run(V1, stop_grace_ns=SECOND_NS))
     store.update(with_run(V1, stop_grace_ns=20 * SECOND_NS))
-    assert policy_of(store, 1) == ("SIGTERM", 20)
+    assert policy_of(store, 1) == ("", 20)
     store.update(with_run(release("v2"), stop_grace_ns=30 * SECOND_NS, stop_signal="SIGINT"))
     assert [policy_of(store, number) for number in (1, 3)] == [("SIGINT", 30)] * 2
 
@@ -231,12 +231,12 @@ def test_rollback_keeps_stop_policy_of_abandoned_revision() -> None:
     store.create(with_run(V1, stop_grace_ns=SECOND_NS))
     store.update(with_run(release("v2"), stop_grace_ns=60 * SECOND_NS, stop_signal="SIGINT"))
     roll_back(store)
-    assert [policy_of(store, number) for number in (1, 2)] == [("SIGTERM", 1), ("SIGINT", 60)]
+    assert [policy_of(store, number) for number in (1, 2)] == [("", 1), ("SIGINT", 60)]
     store.update(replace(store.service().spec, replicas=2))
     assert policy_of(store, 2) == ("SIGINT", 60)
     # A later change to the stop policy applies to all tasks again.
     store.update(with_run(store.service().spec, stop_grace_ns=5 * SECOND_NS))
-    assert [policy_of(store, number) for number in (1, 2)] == [("SIGTERM", 5)] * 2
+    assert [policy_of(store, number) for number in (1, 2)] == [("", 5)] * 2
 
 
 def test_automatic_rollback_keeps_grace_period_set_during_the_update() -> None:

@@ -45,12 +45,12 @@ def network(**changes: Any) -> NetworkSpec:
 def test_cluster_without_container_engine_runs_processes() -> None:
     container = {"Args": ["a"], "Init": False, "Labels": {"com.docker.stack.namespace": "shop"}}
     posted = service_from_docker({"Name": "x", "TaskTemplate": {"ContainerSpec": container}})
-    for engine, signal in (("process", "SIGTERM"), ("docker", "")):
+    for engine in ("process", "docker"):
         cluster = SmallCluster()
         for node in tuple(cluster.tables.all(Node)):
             cluster.change(node, description=replace(node.description, engines=(engine,)))
         task = requests.spec_for_new_service(cluster.tables, posted).task
-        assert (task.engine, task.run.stop_signal) == (engine, signal)
+        assert task.engine == engine
         # The Docker CLI adds these container settings.
         is_bare = task.run.container == ContainerSpec()
         assert is_bare is (engine == "process")

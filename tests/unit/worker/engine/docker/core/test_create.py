@@ -378,8 +378,9 @@ def test_record_is_stored_in_label() -> None:
 @pytest.mark.parametrize(
     ("spec", "image", "expected"),
     [
-        ("SIGTERM", "", "SIGTERM"),
-        ("SIGTERM", "SIGQUIT", "SIGQUIT"),
+        ("", "", "SIGTERM"),
+        ("", "SIGQUIT", "SIGQUIT"),
+        ("SIGTERM", "SIGQUIT", "SIGTERM"),
         ("SIGINT", "SIGQUIT", "SIGINT"),
     ],
 )

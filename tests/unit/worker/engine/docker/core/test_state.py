@@ -8,7 +8,7 @@ import pytest
 
 from skep.domain.base import SECOND_NS, Pairs, TaskId, pairs, replace
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Node, share_engine
-from skep.domain.spec.service import HealthCheck
+from skep.domain.spec.service import INHERITED_TIMINGS, HealthCheck
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.causes import Explanation
 from skep.worker.engine.docker.core.description import build_attributes, unavailable_attributes
@@ -281,9 +281,10 @@ IMAGE_CHECK = HealthCheck(test=("CMD", "image"), interval_ns=5, retries=9)
         (HealthCheck(test=("NONE",)), IMAGE_CHECK, None),
         (None, HealthCheck(test=("NONE",)), None),
         (HealthCheck(), None, None),
-        (HealthCheck(), IMAGE_CHECK, IMAGE_CHECK),
+        (HealthCheck(unset=INHERITED_TIMINGS), IMAGE_CHECK, IMAGE_CHECK),
+        (HealthCheck(retries=3), IMAGE_CHECK, HealthCheck(test=("CMD", "image"), retries=3)),
         (
-            HealthCheck(interval_ns=1, start_period_ns=2),
+            HealthCheck(interval_ns=1, start_period_ns=2, unset=INHERITED_TIMINGS),
             IMAGE_CHECK,
             HealthCheck(test=("CMD", "image"), interval_ns=1, start_period_ns=2, retries=9),
         ),
