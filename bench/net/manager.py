@@ -30,6 +30,7 @@ from skep.domain.messages.control import WatchAction
 from skep.domain.messages.endpoints import NetworkQuery
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Attachment, Network, Object, Service, Task, TaskStatus, Vip
+from skep.domain.rows.positions import StatePosition
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
@@ -107,7 +108,12 @@ class FakeStore:
         self.tables = Tables()
         self.version = 1
         self.has_caught_up = True
+        self.position = StatePosition()
         self._subscribers: list[Callable[[list[Change]], None]] = []
+
+    def contains(self, position: StatePosition) -> bool:
+        """See `Store.contains`."""
+        return True
 
     def subscribe(self, subscriber: Callable[[list[Change]], None]) -> None:
         """See `Store.subscribe`."""

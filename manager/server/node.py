@@ -119,6 +119,7 @@ class ManagerNode:
         self._authorizer.has_leader = lambda: self.leader.address is not None
         self._audit = AuditLog(env, self.store, self.leader)
         self._authorizer.on_denied = self._audit.record_denial
+        self._authorizer.on_unknown_node = self.components.record_unknown_node
         self._execs = ExecProxy(env, self.store, self.leader, config.cluster_id, self._audit.record)
         self._volumes = VolumeOperations(
             env, self.store, self._execs, self._audit.record, serve_archive

@@ -171,7 +171,7 @@ class EndpointWatcher(Actor[Message]):
         saved = load(self.env.disk, self._identity.cluster_id, self._identity.node_id)
         self._saver = self.env.spawn("netproxy-saver", self._save_loop())
         if saved is not None:
-            self._managers.reported = saved.managers
+            self._managers.reported, self._table.position = saved.managers, saved.position
             try:
                 await self._step_table(
                     endpoints.StateLoaded(
@@ -349,6 +349,7 @@ class EndpointWatcher(Actor[Message]):
             instance_id=self._identity.instance_id,
             address=self._identity.address,
             boot_id=self._identity.boot_id,
+            position=self._table.position,
             has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 
@@ -418,6 +419,7 @@ class EndpointWatcher(Actor[Message]):
             nodes=tuple(snapshot.nodes.values()),
             networks=tuple(snapshot.networks.values()),
             managers=self._managers.reported,
+            position=self._table.position,
         )
         try:
             await self.env.disk.replace(STATE_FILE, encode(state))

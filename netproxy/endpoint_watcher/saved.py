@@ -6,6 +6,7 @@ import logging
 
 from skep.domain.base import ClusterId, NodeId, Struct, decoder
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpoints
+from skep.domain.rows.positions import StatePosition
 from skep.runtime import quarantine
 from skep.runtime.env import Disk
 
@@ -29,6 +30,7 @@ class SavedState(Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeEntry, ...] = ()
     networks: tuple[NetworkEntry, ...] = ()
     managers: tuple[str, ...] = ()
+    position: StatePosition = StatePosition()
 
 
 _decode = decoder(SavedState)

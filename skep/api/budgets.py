@@ -25,6 +25,7 @@ from skep.domain.messages.preflight import CHECKS_LIMIT
 from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT
 from skep.domain.rows.datapaths import CHECKED_PATHS_LIMIT, REPORTED_FAILURES_LIMIT
+from skep.domain.rows.positions import HELD_TASKS_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
 
@@ -102,6 +103,12 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "name": WORD,
         "instance_id": WORD,
         "managers": Budget(length=1 * KIB, items=256),
+        "tasks": Budget(items=HELD_TASKS_LIMIT),
+    },
+    "StatePosition": {"epoch_id": WORD},
+    "HeldTask": {
+        **dict.fromkeys(("id", "service_name", "image", "release"), WORD),
+        "volumes": Budget(length=1 * KIB, items=16),
     },
     "NodeDescription": {
         "hostname": WORD,

@@ -32,17 +32,23 @@ class Recovery(ResourceClient):
         request = ContinueRecoveryRequest(request_id=self._caller.ids.new_id(), node_count=nodes)
         return await self._caller.call("ContinueRecovery", request, Operation)
 
-    async def resume(self) -> tuple[str, ...]:
-        """Resume backup schedules, retention, scheduled jobs and notifications, if paused.
+    async def resume(self, *, force: bool = False) -> ResumeClusterResponse:
+        """Return to normal operation after managers were reverted, or the cluster was restored.
 
-        Call this only once the old cluster can no longer run.
+        Nodes that are ahead of the managers follow them again. If there are none, backup schedules,
+        retention, scheduled jobs and notifications resume. Call this only once the old cluster can
+        no longer run.
+
+        Args:
+            force: Allow services on nodes that are ahead to be stopped or downgraded.
 
         Returns:
-            A description of each image or volume that is still missing.
+            The nodes that were ahead and what changes on them, or else each image or volume that is
+            still missing.
 
         Raises:
-            FailedPrecondition: Data is still being restored.
+            FailedPrecondition: A service would be stopped or changed, or data is being restored.
             PermissionDenied: The caller is not an admin.
         """
-        request = ResumeClusterRequest(request_id=self._caller.ids.new_id())
-        return (await self._caller.call("ResumeCluster", request, ResumeClusterResponse)).problems
+        request = ResumeClusterRequest(request_id=self._caller.ids.new_id(), force=force)
+        return await self._caller.call("ResumeCluster", request, ResumeClusterResponse)

@@ -31,6 +31,7 @@ from skep.explain.advice import (
     rollback_command,
 )
 from skep.explain.autoscale import describe_history
+from skep.explain.recovery import AHEAD_ADVICE
 from skep.explain.text import format_duration, join_names, pluralize
 
 # Additional findings are rarely read and usually repeat earlier findings.
@@ -310,6 +311,8 @@ def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:
         "its tasks start automatically afterward; if 'skep operation ls' shows that the operation "
         f"is waiting for a lost node, run 'skep service recover {inputs.name}'"
     )
+    if all(hold.node_id for hold in inputs.service.holds):
+        advice = AHEAD_ADVICE
     return [Observation(subject="on hold", message=reason, advice=advice)] if reason else []
 
 
@@ -537,7 +540,11 @@ def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
             if node_tasks
             else "no tasks can be scheduled on it"
         )
-        if node.state is not NodeState.READY:
+        if node.is_ahead:
+            if any(hold.node_id == node.id for hold in inputs.service.holds):
+                continue
+            what, advice = f"ahead of the managers; {tasks}", as_advice(AHEAD_ADVICE)
+        elif node.state is not NodeState.READY:
             status = "down" if node.state is NodeState.DOWN else "not connected yet"
             reason = f": {node.message}" if node.message else ""
             what = f"{status} for {ago}{reason}; {tasks}"

@@ -14,7 +14,7 @@ from skep.listing.fields import Field, Fields
 def _severity(node: Node) -> str:
     if node.is_rebooting:
         return ""
-    if node.is_unresponsive:
+    if node.is_unresponsive or node.is_ahead:
         return "bad"
     return {NodeState.READY: "good", NodeState.DOWN: "bad"}.get(node.state, "")
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from skep.domain.base import NetworkId
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
-from skep.domain.rows.states import TaskState, order
+from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import TaskSpec
 from skep.manager.database.store.core.tables import View
@@ -109,7 +109,9 @@ def _check_attachments(view: View) -> Iterator[str]:
     for task in view.all(Task):
         is_placeable = order(TaskState.PENDING) <= order(task.status.state)
         spec = spec_of(view, task.service_id, task.revision)
-        if not is_placeable or task.is_terminal or spec is None:
+        # After a revert, a task that the managers did not create gets a row only to be stopped.
+        is_foreign = task.desired_state is DesiredState.REMOVE and not task.address
+        if not is_placeable or task.is_terminal or spec is None or is_foreign:
             continue
         names = {use.network for use in spec.task.networks}
         if spec.ports or routing_of(spec).ports:

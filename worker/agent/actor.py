@@ -194,7 +194,8 @@ class AgentActor(Actor[AgentMessage]):
             # The state directory may have been copied from another node, and must not start that
             # node's tasks. Running tasks are left alone and adopted once a leader assigns them.
             log.warning("state=unconfirmed why=last used on a different machine or address")
-            self._store.state = AgentState(term=self._store.state.term)
+            saved = self._store.state
+            self._store.state = AgentState(term=saved.term, position=saved.position)
         self._runtime.dependencies.clear()
         if self._runtime.network is not None:
             self._runtime.network.assignment_of = self._assignment_of

@@ -25,6 +25,7 @@ from skep.worker.agent.actor import (
 from skep.worker.agent.lineage import Lineage
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import ProcessesKilled, TaskAbandoned, VolumesLost
+from skep.worker.core.held_tasks import list_held_tasks
 from skep.worker.core.session import DescriptionChanged, SessionCore, VolumeReported
 from skep.worker.core.task import TaskMachine
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
@@ -104,6 +105,7 @@ class Agent:
             contact,
             partial(manager_addresses.save, env.disk, config.cluster_id),
             on_escalate,
+            self._add_state,
         )
         rng = env.fork_rng("session")
 
@@ -121,6 +123,12 @@ class Agent:
             ),
             on_escalate,
         )
+
+    def _add_state(self, request: RegisterRequest) -> RegisterRequest:
+        core = self.view.core
+        assert core is not None, "the agent starts the session"
+        tasks = list_held_tasks(core.tasks, core.orphans)
+        return replace(request, position=core.position, tasks=tasks)
 
     def start(self) -> None:
         """Start the actors. Must be called on the event loop."""

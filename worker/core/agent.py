@@ -2,8 +2,8 @@
 reports.
 
 It provides three guarantees. No message from a leader is applied before the leader's term is on
-disk, and no lower term is accepted afterward. No status is reported before it is on disk. A task is
-removed only when the leader's assignment set no longer includes it.
+disk, and no lower term is accepted afterward unless an admin resets it. No status is reported
+before it is on disk. A task is removed only when the leader's assignment set no longer includes it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from skep.domain.base import SECOND_NS, SessionId, TaskId
+from skep.domain.base import SECOND_NS, SessionId, TaskId, replace
 from skep.domain.messages.session import Assignment, AssignmentKind, AssignmentSet, LeaderMessage
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
@@ -78,6 +78,8 @@ class AgentCore:
 
     def __init__(self, state: AgentState) -> None:
         self.highest_term = state.term
+        self.position = state.position
+        self._resets_term = False
         self._saved_state = state
         # Pages left by a failed sync are readable but lost on power failure. The loaded state
         # therefore counts as durable only after this process has rewritten it.
@@ -118,8 +120,8 @@ class AgentCore:
     def step(self, at: EventTime, event: AgentEvent) -> list[AgentEffect]:
         """Handle one event."""
         match event:
-            case SessionOpened(session_id, term):
-                self._session_opened(at, session_id, term)
+            case SessionOpened(session_id, term, resets_term):
+                self._session_opened(at, session_id, term, resets_term=resets_term)
             case SessionClosed():
                 self._session_closed()
             case MessageReceived(session_id, message):
@@ -172,8 +174,12 @@ class AgentCore:
 
     # ------------------------------------------------------------------------------ session
 
-    def _session_opened(self, at: EventTime, session_id: SessionId, term: int) -> None:
+    def _session_opened(
+        self, at: EventTime, session_id: SessionId, term: int, *, resets_term: bool
+    ) -> None:
         self._session_closed()
+        if resets_term:
+            self.highest_term, self._resets_term, self._is_durable = 0, True, False
         if term < self.highest_term:
             reason = f"stale leader term {term}: already accepted term {self.highest_term}"
             self._effects.append(LeaveSession(session_id, reason))
@@ -239,6 +245,7 @@ class AgentCore:
     # -------------------------------------------------------------------------- assignments
 
     def _apply(self, at: EventTime, assignment_set: AssignmentSet) -> None:
+        self.position = assignment_set.position or self.position
         self._effects.extend(self._deferred.update(assignment_set))
         assigned = {assignment.task.id: assignment for assignment in assignment_set.assignments}
         removed = list(assignment_set.removed)
@@ -378,10 +385,13 @@ class AgentCore:
             removed=tuple(sorted(self._removed)),
             assignments=tuple(self._tasks[task_id].assignment for task_id in sorted(self._changed)),
             statuses=self._reports.take_unsaved(),
+            resets_term=self._resets_term and term is not None,
         )
         self._removed, self._changed = set(), set()
         if change == Change():
             return
+        if self.position != self._saved_state.position:
+            change = replace(change, position=self.position)
         self._number += 1
         self._saving = change
         self._effects.append(SaveChange(self._number, change))
@@ -398,10 +408,12 @@ class AgentCore:
             self._effects.append(ScheduleSave(at.now + SAVE_RETRY_S))
             return
         self._reports.mark_saved(change.statuses)
-        self._is_durable = True
-        if change.term is not None and change.term > self.highest_term:
-            self.highest_term = change.term
-            self._effects.append(RaiseTerm(change.term))
+        # A save that started before the term was reset still has the old term.
+        if change.resets_term or not self._resets_term:
+            self._is_durable, self._resets_term = True, False
+            if change.term is not None and change.term > self.highest_term:
+                self.highest_term = change.term
+                self._effects.append(RaiseTerm(change.term))
         session = self._session
         if session is not None and not session.is_accepted:
             if session.term == self.highest_term:

@@ -60,6 +60,7 @@ class SetAssembler:
             files_removed=tuple(id_ for part in frames for id_ in part.files_removed),
             credentials=tuple(login for part in frames for login in part.credentials),
             has_credentials=any(part.has_credentials for part in frames),
+            position=frame.position,
         )
 
 

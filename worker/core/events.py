@@ -103,10 +103,11 @@ TaskEvent = CallSucceeded | CallFailed | PrepareProgressed | CallDue
 
 @dataclass(frozen=True, slots=True)
 class SessionOpened:
-    """The leader of `term` has registered this worker."""
+    """The leader of `term` has registered this worker. See `RegisterResponse.resets_term`."""
 
     session_id: SessionId
     term: int
+    resets_term: bool = False
 
 
 @dataclass(frozen=True, slots=True)

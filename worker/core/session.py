@@ -247,6 +247,11 @@ class RecordHeartbeatAck:
     number: int
 
 
+@dataclass(frozen=True, slots=True)
+class LeaderBehind:
+    """This node is ahead of the leader that has registered it. The agent gets no session."""
+
+
 SessionEffect = (
     Connect
     | Send
@@ -257,6 +262,7 @@ SessionEffect = (
     | SaveManagers
     | KeepStandby
     | RecordHeartbeatAck
+    | LeaderBehind
     | SessionOpened
     | SessionClosed
     | MessageReceived
@@ -457,7 +463,7 @@ class SessionCore:
                 f"{SESSION_FORMAT}"
             )
             return self._retry(now, reason)
-        if response.term < highest:
+        if response.term < highest and not (response.is_behind or response.resets_term):
             return self._retry(
                 now, f"stale leader term {response.term}: already accepted term {highest}"
             )
@@ -472,7 +478,13 @@ class SessionCore:
         self._return_within_s = response.return_within_ns / SECOND_NS
         self.period_s = response.heartbeat_period_ns / SECOND_NS
         self._has_datagrams, self._acked_datagram = bool(response.heartbeat_key), 0
-        opened: list[SessionEffect] = [SessionOpened(response.session_id, response.term)]
+        if response.resets_term:
+            self._request = replace(self._request, highest_term=0)
+        opened: list[SessionEffect] = [
+            LeaderBehind()
+            if response.is_behind
+            else SessionOpened(response.session_id, response.term, response.resets_term)
+        ]
         if self._has_datagrams:
             opened.append(UseDatagrams(response.session_id, response.heartbeat_key))
         return [*opened, *self._set_timer(now)]

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import ClusterId, NodeId, Struct, TaskId
 from skep.domain.messages.session import Assignment, TaskReport
 from skep.domain.rows.objects import TaskStatus
+from skep.domain.rows.positions import StatePosition
 
 STATE_FORMAT = 2
 OLDEST_STATE_FORMAT = 2
@@ -31,6 +32,9 @@ class Change(Struct, frozen=True, kw_only=True):
     removed: tuple[TaskId, ...] = ()
     assignments: tuple[Assignment, ...] = ()
     statuses: tuple[TaskReport, ...] = ()
+    position: StatePosition | None = None
+    resets_term: bool = False
+    """Whether `term` replaces a higher term."""
 
 
 @dataclass
@@ -40,11 +44,13 @@ class AgentState:
     term: int = 0
     assignments: dict[TaskId, Assignment] = field(default_factory=dict)
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict)
+    position: StatePosition = field(default_factory=StatePosition)
 
     def apply(self, change: Change) -> None:
-        """Apply a change. The term never decreases."""
+        """Apply a change. The term decreases only if it is reset."""
         if change.term is not None:
-            self.term = max(self.term, change.term)
+            self.term = change.term if change.resets_term else max(self.term, change.term)
+        self.position = change.position or self.position
         for task_id in change.removed:
             self.assignments.pop(task_id, None)
             self.statuses.pop(task_id, None)
@@ -57,6 +63,7 @@ class AgentState:
         """Return a single change that recreates the current state from scratch."""
         return Change(
             term=self.term,
+            position=self.position,
             assignments=tuple(self.assignments.values()),
             statuses=tuple(
                 TaskReport(task_id=task_id, status=status)

@@ -18,7 +18,7 @@ from typing import Any
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.joining import FORMER_NODE, REMOVED
-from skep.domain.messages.session import LeaderMessage, WorkerMessage
+from skep.domain.messages.session import LeaderMessage, RegisterRequest, WorkerMessage
 from skep.errors import DUPLICATE, CallError, Fatal, Rejected, StreamBroken
 from skep.runtime.actor import Actor, InboxFull, Mailbox, Reply
 from skep.runtime.env import Env, Stream, Timer
@@ -37,6 +37,7 @@ from skep.worker.core.session import (
     FrameReceived,
     Invited,
     KeepStandby,
+    LeaderBehind,
     Queued,
     RecordHeartbeatAck,
     SaveManagers,
@@ -99,7 +100,8 @@ class SessionParts:
     """The session actor's dependencies.
 
     `agent` puts a message in the agent's inbox, blocking while it is full. `on_removed` is called
-    when the managers permanently reject the node.
+    when the managers permanently reject the node. `complete` adds the agent's current state to a
+    registration.
     """
 
     node_id: NodeId
@@ -108,6 +110,7 @@ class SessionParts:
     contact: LeaderContact
     save_managers: Callable[[tuple[str, ...]], Coroutine[Any, Any, None]]
     on_removed: Callable[[NodeRemoved], None]
+    complete: Callable[[RegisterRequest], RegisterRequest] = lambda request: request
 
 
 SessionMessage = SessionEvent | _FromReader
@@ -168,6 +171,8 @@ class SessionActor(Actor[SessionMessage]):
             case Connect(connection, address, deadline_s):
                 self._connect(connection, address, deadline_s)
             case Send(message):
+                if message.register is not None:
+                    message = WorkerMessage(register=parts.complete(message.register))
                 parts.contact.record_message(message)
                 await self._send(message)
             case UseDatagrams(session_id, key):
@@ -193,6 +198,9 @@ class SessionActor(Actor[SessionMessage]):
                     self._timer.cancel()
                 fire = partial(self.mailbox.send, TimerFired(due))
                 self._timer = self.env.clock.call_at(due, fire)
+            case LeaderBehind():
+                parts.contact.record_ack(REGISTRATION)
+                log.warning("session to=%s why=this node is ahead of it", self._core.address)
             case SessionOpened(session_id, term):
                 parts.contact.record_ack(REGISTRATION)
                 self._logged.clear()

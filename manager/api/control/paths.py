@@ -15,8 +15,11 @@ from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.files import CreateVolumeRequest
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Cluster
 from skep.errors import Retryable
+from skep.explain.recovery import describe_unknown
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
@@ -57,7 +60,7 @@ class PathProber:
         exist. Volumes are probed for everyone, and `adoption` decides what the caller learns.
 
         Raises:
-            CallError: The cluster has no quorum.
+            CallError: The cluster has no quorum, or an unknown node may have a volume.
         """
         if not _has_storage(request):
             is_deploy = isinstance(request, DeployStackRequest)
@@ -76,6 +79,12 @@ class PathProber:
             paths, is_allowed = paths_to_probe(view, request.spec), True
         with self._meter.time(caller):
             names = self._meter.run_limited_for(caller, lambda: volumes_to_probe(view, request))
+        for cluster in view.all(Cluster):
+            if names and cluster.unknown_nodes:
+                raise failed_precondition(
+                    f"cannot tell whether volume {min(names)} already exists, because "
+                    f"{describe_unknown(cluster.unknown_nodes)}"
+                )
         nodes = [node for node in view.all(Node) if can_probe(node)] if paths or names else []
         message = PathRequest(request_id=self._env.ids.new_id(), paths=paths, volumes=names)
         responses = await self._query(nodes, message)

@@ -74,6 +74,10 @@ class LeaderClient:
         self._pool = ChannelPool(env)
         self._pipelined = Pipelined(env.transport, env.clock, env.tasks)
 
+    def awaits_nodes(self) -> bool:
+        """Return whether this leader has yet to learn if any node is ahead of it."""
+        return self.dispatcher is None or self.dispatcher.census.awaits_nodes()
+
     async def close(self) -> None:
         """Close all connections."""
         await self._pool.close()

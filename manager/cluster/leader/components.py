@@ -14,6 +14,7 @@ from typing import Any
 from skep.domain.base import NodeId
 from skep.domain.identity import current_caller
 from skep.domain.rows.objects import Task
+from skep.domain.rows.positions import UnknownNode
 from skep.errors import CallError, Code, Retryable
 from skep.manager.cluster.certificates.actor import CertificateAuthority, CertificateReconciler
 from skep.manager.cluster.leader.bootstrap import ManagerConfig, bootstrap_cluster
@@ -21,6 +22,8 @@ from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.database.raft.core.members import NO_MEMBERS, Members
 from skep.manager.database.raft.core.model import Leadership
 from skep.manager.database.reconciler.loop import Reconciler, key_queue
+from skep.manager.database.store.core.history import start_epoch
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -82,6 +85,7 @@ class LeaderComponents(Actor[Leadership]):
         self._leadership = Leadership(0, None, False)
         self._members = NO_MEMBERS
         self._term: int | None = None
+        self._first_led_term: int | None = None
         self._supervisor: Supervisor | None = None
 
     @property
@@ -110,6 +114,11 @@ class LeaderComponents(Actor[Leadership]):
             raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
         await leader.dispatcher.serve(stream)
 
+    def record_unknown_node(self, node: UnknownNode) -> None:
+        """Record that an unknown worker has tried to register, if this manager is the leader."""
+        if self.client.dispatcher is not None:
+            self.client.dispatcher.census.rejected(node)
+
     def receive_datagram(self, data: bytes, respond: SendReply) -> None:
         """Pass a worker's heartbeat to the dispatcher if this manager is the leader."""
         if self.client.dispatcher is not None and self.client.is_leader:
@@ -130,6 +139,8 @@ class LeaderComponents(Actor[Leadership]):
     def leadership_changed(self, leadership: Leadership) -> None:
         """Handle a change in the Raft term, the leader, or this manager's readiness to lead."""
         self._leadership = leadership
+        if self._first_led_term is None and leadership.leader is not None:
+            self._first_led_term = leadership.term
         self._update_client()
         self.mailbox.send(leadership)
 
@@ -165,8 +176,14 @@ class LeaderComponents(Actor[Leadership]):
     async def _start(self, leadership: Leadership) -> None:
         term = leadership.term
         log.info("leadership term=%d won", term)
+        epoch_id = self.env.ids.new_id()
+
+        def begin(tx: Transaction) -> None:
+            bootstrap_cluster(tx, self._config)
+            start_epoch(tx, epoch_id, self._store.version)
+
         try:
-            await self._store.update(lambda tx: bootstrap_cluster(tx, self._config), term=term)
+            await self._store.update(begin, term=term)
         except (Retryable, OutcomeUnknown) as error:
             log.warning("leadership term=%d components not started yet why=%s", term, error)
             await self.env.clock.sleep(RETRY_S)
@@ -177,7 +194,8 @@ class LeaderComponents(Actor[Leadership]):
         ticks: Mailbox[Any] = Mailbox("dispatcher")
         children = [Child("dispatcher", ticks, lambda: self._new_dispatcher(ticks, term))]
         keys = key_queue("orchestrator")
-        orchestrate = partial(Orchestrator, self.env, keys, self._store, term, self._silent_ns)
+        facts = self._silent_ns, self.client.awaits_nodes
+        orchestrate = partial(Orchestrator, self.env, keys, self._store, term, *facts)
         children.append(Child("orchestrator", keys, orchestrate))
         for name, kind in RECONCILERS.items():
             keys = key_queue(name)
@@ -226,6 +244,7 @@ class LeaderComponents(Actor[Leadership]):
             managers=_manager_rows(self._members),
             on_scheduled_s=lambda seconds: self.on_scheduled_s(seconds),
             accept_datagrams=self.accepts_datagrams,
+            is_first_leader=term == self._first_led_term,
         )
         return self.client.dispatcher
 

@@ -24,6 +24,7 @@ from skep.domain.messages.execution import (
     TaskAction,
 )
 from skep.domain.messages.session import LeaderMessage
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.users import User
 from skep.errors import (
@@ -34,6 +35,7 @@ from skep.errors import (
     StreamBroken,
     invalid_field,
 )
+from skep.explain.recovery import describe_ahead
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.client_link import ClientLink
 from skep.manager.cluster.nodeproxy.usage import SessionUsage
@@ -189,6 +191,9 @@ class ExecProxy:
         Raises:
             CallError: The node is not connected, does not respond, or reports an error.
         """
+        node = self.store.tables.get(Node, node_id)
+        if node is not None and node.is_ahead and not (message.task_id or message.job):
+            raise failed_precondition(describe_ahead((node.name,)))
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
             message_text, details = f"node {name} is not connected", {NODE_NOT_CONNECTED: node_id}

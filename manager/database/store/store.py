@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar
 
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.objects import Object, Task
+from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, Fatal, Rejected, Retryable
 from skep.manager.database.raft.core.model import NotLeader, ProposalUnknown
 from skep.manager.database.raft.node import RaftNode
@@ -34,6 +35,7 @@ from skep.manager.database.store.core.command import (
     wire_size,
 )
 from skep.manager.database.store.core.features import check_compatible, is_upgraded
+from skep.manager.database.store.core.history import CommitHistory
 from skep.manager.database.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.database.store.core.system import check_system_writes
 from skep.manager.database.store.core.tables import KINDS, Tables
@@ -112,6 +114,7 @@ class Store:
     def __init__(self, env: Env) -> None:
         self._env = env
         self._database = Database()
+        self._history = CommitHistory()
         self._raft: RaftNode | None = None
         # Deferrable writes run only after all urgent writes.
         self._urgent: deque[_Write[Any]] = deque()
@@ -141,6 +144,15 @@ class Store:
         return self._database.version
 
     @property
+    def position(self) -> StatePosition:
+        """The position of the last commit in `tables`."""
+        return self._history.get_position(self.tables)
+
+    def contains(self, position: StatePosition) -> bool:
+        """Return whether `tables` is, or follows from, the state at a position."""
+        return self._history.contains(self.tables, position)
+
+    @property
     def has_caught_up(self) -> bool:
         """Whether `tables` contains everything committed before the current leader's term."""
         return self._raft is not None and self._raft.has_caught_up
@@ -164,6 +176,7 @@ class Store:
     def apply(self, index: int, command: bytes) -> object:
         """Apply a committed command."""
         changes = self._database.apply(index, command)
+        self._history.add(index, self._database.wall_ns)
         self._stamped_at = self._env.now()
         self.window.add(index, changes)
         kinds = {type(change.row) for change in changes}
@@ -182,6 +195,7 @@ class Store:
 
     def _replace(self, database: Database) -> None:
         self._database = database
+        self._history = CommitHistory(database.version, database.wall_ns)
         self._stamped_at = self._env.now()
         self.window.reset(database.version)
         self.on_restored()

@@ -135,6 +135,7 @@ class BackupScheduler(Reconciler):
         can_start = (
             not series.is_cleaning
             and bool(series.garbage)
+            and not self._context.awaits_nodes()
             and self._cleanup_retry_at.get(series_id, 0.0) <= self.env.now()
             and not (queue.list_runs(tx, series_id) or why_cleanup_waits(tx, series_id))
             and queue.find_wait(tx, queue.build_run(series)) is None

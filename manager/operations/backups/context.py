@@ -82,6 +82,8 @@ class BackupContext:
     term: int
     backend: BackupBackend
     cluster_id: str
+    awaits_nodes: Callable[[], bool] = bool
+    """Returns whether it is too early to tell if any node is ahead of the managers."""
 
     @property
     def view(self) -> View:

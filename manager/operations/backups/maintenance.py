@@ -13,6 +13,8 @@ from skep.domain.rows.backups import (
     BackupSeries,
     RepositoryLocation,
 )
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.context import BackupContext
@@ -27,6 +29,8 @@ def why_cleanup_waits(view: View, series_id: str) -> str:
     """Return why no data of a series may be deleted now, or ""."""
     if get_settings(view).is_paused:
         return "backups are paused"
+    if _may_have_newer_backups(view, catalog.get_series(view, series_id)):
+        return "a node is ahead of the managers"
     # Cleanups claim nothing, and are safe to interrupt. They give way instead of failing.
     garbage = catalog.get_series(view, series_id).garbage
     node_ids = {entry.repository.node_id for entry in garbage}
@@ -36,6 +40,16 @@ def why_cleanup_waits(view: View, series_id: str) -> str:
     in_use = (view.get(Backup, backup_id) for backup_id in catalog.list_in_use(view))
     is_read = any(backup is not None and backup.series_id == series_id for backup in in_use)
     return "a backup is being restored" if is_read else ""
+
+
+def _may_have_newer_backups(view: View, series: BackupSeries) -> bool:
+    """Return whether a series may have backups that the catalog has lost in a revert."""
+    ahead = {node.id for node in view.all(Node) if node.is_ahead}
+    volume = view.named(Volume, series.volume)
+    node_ids = {place.node_id for place in volume.locations} if volume else set()
+    node_ids.update(filter(None, (entry.repository.node_id for entry in series.garbage)))
+    # The cluster's own backups, and those of shared volumes, belong to no node.
+    return bool(ahead & node_ids if volume and volume.locations else ahead)
 
 
 async def clean_up(context: BackupContext, series_id: str) -> bool:

@@ -46,7 +46,9 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.admission import Admission
+from skep.manager.orchestration.dispatcher.census import Census
 from skep.manager.orchestration.dispatcher.copies import CopyTracker
+from skep.manager.orchestration.dispatcher.core.ahead import record_position
 from skep.manager.orchestration.dispatcher.core.assignments import affects_worker
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.dispatcher.core.duplicates import NetproxyDuplicates
@@ -117,6 +119,7 @@ class Dispatcher(Actor[Tick]):
         managers: tuple[ManagerRow, ...],
         on_scheduled_s: Callable[[float], None] = lambda seconds: None,
         accept_datagrams: bool = False,
+        is_first_leader: bool = False,
     ) -> None:
         super().__init__(env, mailbox)
         self._store = store
@@ -133,6 +136,7 @@ class Dispatcher(Actor[Tick]):
         self.paths = PathHealth(env, store, term, feed)
         self.copies = CopyTracker(env, store, term)
         self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
+        self.census = Census(env, store, term, is_first_leader=is_first_leader)
         self._sessions: dict[NodeId, Session] = {}
         self._send_semaphore = asyncio.Semaphore(SESSIONS_PER_ITERATION)
         self._timer: Timer | None = None
@@ -175,6 +179,7 @@ class Dispatcher(Actor[Tick]):
         """Apply time-based state transitions."""
         self._nodes.manager_active(self._node_id)
         await self._nodes.record_all()
+        await self.census.record()
         if self._recorded != self._managers:
             await try_write("managers", self._record_managers())
         self._drain()
@@ -278,34 +283,25 @@ class Dispatcher(Actor[Tick]):
         def write(tx: Transaction) -> None:
             self._admission.admit(tx, request, checked)
             record_bootstrap_worker(tx, caller)
+            is_in_history = self._store.contains(request.position)
+            record_position(tx, request, self._term, is_in_history=is_in_history)
 
         await self._store.update(write, term=self._term)
+        node = self._store.tables.get(Node, node_id)
+        is_ahead = node is not None and node.is_ahead
+        self.census.registered(node_id)
         if self._datagrams is not None:
             self._datagrams.registered(node_id)
-        hooks = SessionHooks(
-            active=lambda: self._mark_active(node_id, in_session=True),
-            store=lambda batch: self._reports.commit(node_id, session_id, batch),
-            volume_deleted=lambda deleted: self._store.update(
-                partial(record_volume_deletion, node_id=node_id, deleted=deleted), term=self._term
-            ),
-            pending_assignments=lambda sent, has_new_policies: sent.update(
-                self._store.tables.tasks_of_node(node_id),
-                Dependencies(self._store.tables, self.copies.find),
-                has_new_policies=has_new_policies,
-            ),
-            drained=lambda task_ids: self._draining.drained(node_id, task_ids),
-            copies_reported=partial(self._copies_reported, node_id, session_id),
-            semaphore=self._send_semaphore,
-        )
-        session = Session(self.env, node_id, session_id, stream, hooks, active_at=self.env.now())
+        hooks = self._build_hooks(node_id, session_id)
+        session = Session(self.env, node_id, session_id, stream, hooks, self.env.now(), is_ahead)
         old = self._sessions.get(node_id)
         if old is not None:
             old.end(CallError(Code.ABORTED, "replaced by a newer session from this node"))
         self._sessions[node_id] = session
         self.copies.forget(node_id)
-        log.info("node=%s session=%s opened", node_id, session_id)
+        log.info("node=%s session=%s opened ahead=%s", node_id, session_id, is_ahead)
         try:
-            response = self._registered(node_id, session_id)
+            response = self._registered(session, request)
             await stream.send(codec.encode(LeaderMessage(registered=response)))
             self._send_managers(session, request.managers)
             self._send_directive(node_id)
@@ -326,7 +322,26 @@ class Dispatcher(Actor[Tick]):
             self.copies.reported(node_id, report)
             self._sessions[node_id].copies_changed()
 
-    def _registered(self, node_id: NodeId, session_id: SessionId) -> RegisterResponse:
+    def _build_hooks(self, node_id: NodeId, session_id: SessionId) -> SessionHooks:
+        return SessionHooks(
+            active=lambda: self._mark_active(node_id, in_session=True),
+            store=lambda batch: self._reports.commit(node_id, session_id, batch),
+            volume_deleted=lambda deleted: self._store.update(
+                partial(record_volume_deletion, node_id=node_id, deleted=deleted), term=self._term
+            ),
+            pending_assignments=lambda sent, has_new_policies: sent.update(
+                self._store.tables.tasks_of_node(node_id),
+                Dependencies(self._store.tables, self.copies.find),
+                has_new_policies=has_new_policies,
+            ),
+            drained=lambda task_ids: self._draining.drained(node_id, task_ids),
+            copies_reported=partial(self._copies_reported, node_id, session_id),
+            position=lambda: self._store.position,
+            semaphore=self._send_semaphore,
+        )
+
+    def _registered(self, session: Session, request: RegisterRequest) -> RegisterResponse:
+        node_id, session_id = session.node_id, session.session_id
         key = self._datagrams.heartbeats.key(session_id, node_id) if self._datagrams else b""
         workers = self._store.tables.count(Node)
         return RegisterResponse(
@@ -336,22 +351,18 @@ class Dispatcher(Actor[Tick]):
             heartbeat_period_ns=int(PERIOD_S * SECOND_NS),
             heartbeat_key=key,
             return_within_ns=int(return_within_s(workers) * SECOND_NS),
+            is_behind=session.is_ahead,
+            resets_term=request.highest_term > self._term and not session.is_ahead,
         )
 
     async def _receive_registration(self, stream: Stream) -> RegisterRequest:
-        request = await receive_handshake(
+        return await receive_handshake(
             self.env,
             stream,
             lambda frame: codec.decode(WorkerMessage, frame).register,
             SESSION_FORMAT,
             self._cluster_id,
         )
-        if request.highest_term > self._term:
-            raise CallError(
-                Code.UNAVAILABLE,
-                f"stale term {self._term}: the worker has seen term {request.highest_term}",
-            )
-        return request
 
     def session_of(self, node_id: NodeId) -> SessionId | None:
         """Return the ID of a node's session, or None if the node is not connected."""
@@ -468,6 +479,8 @@ class Dispatcher(Actor[Tick]):
             self._nodes.track(node)
         elif old is not node:
             self._nodes.changed(node)
+            if (session := self._sessions.get(node.id)) and session.is_ahead != node.is_ahead:
+                session.end(CallError(Code.UNAVAILABLE, "this node must register again"))
         else:
             self._nodes.forget(node.id)
             if node.id in self._sessions:

@@ -34,6 +34,7 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.objects import Task
+from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, Retryable
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
 from skep.manager.orchestration.dispatcher.core.statuses import TEXT_LIMIT
@@ -67,6 +68,8 @@ class SessionHooks:
     """Returns the drained tasks, excluding the tasks passed as an argument."""
     copies_reported: Callable[[CopyReport], None] = lambda report: None
     """Takes the worker's report of the copies on its disk."""
+    position: Callable[[], StatePosition] = StatePosition
+    """Returns the position of the state from which assignments are computed."""
     semaphore: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(SESSIONS_PER_ITERATION)
     )
@@ -78,6 +81,8 @@ class Session:
     """A registered worker's stream, which lasts until it fails or a new session replaces it.
 
     `is_draining` is true while any task that should stop is still receiving new connections.
+    `is_ahead` is true if the node is ahead of the leader. It then gets no orders, and what it
+    reports about tasks and volumes is ignored.
     """
 
     env: Env
@@ -86,6 +91,7 @@ class Session:
     stream: Stream
     hooks: SessionHooks
     active_at: float
+    is_ahead: bool = False
     sent: SentAssignments = field(default_factory=SentAssignments)
     is_draining: bool = False
     _messages: deque[LeaderMessage] = field(default_factory=deque)
@@ -119,6 +125,8 @@ class Session:
 
     def send(self, message: LeaderMessage) -> None:
         """Queue a message, or close the session if the worker has stopped reading its queue."""
+        if self.is_ahead and message.directive is not None:
+            return
         if len(self._messages) >= MESSAGES_LIMIT:
             self.end(
                 CallError(
@@ -177,7 +185,7 @@ class Session:
                 await self._wake.wait()
                 self._wake.clear()
                 await self._send_messages()
-                if self._is_changed:
+                if self._is_changed and not self.is_ahead:
                     self._is_changed = False
                     await self._send_changes()
                     await self.env.clock.sleep(COALESCE_S)
@@ -198,6 +206,8 @@ class Session:
         async with self.hooks.semaphore:
             has_new_policies, self._has_new_policies = self._has_new_policies, False
             assignments = self.hooks.pending_assignments(self.sent, has_new_policies)
+            if assignments:
+                assignments[-1] = replace(assignments[-1], position=self.hooks.position())
             self._drained &= self.sent.tasks.keys()
             drained = self.hooks.drained(self._drained)
             self.is_draining = drained.is_waiting
@@ -216,6 +226,8 @@ class Session:
             if message.heartbeat is not None:
                 self.hooks.active()
                 self.send(LeaderMessage(heartbeat=Heartbeat(number=message.heartbeat.number)))
+            elif self.is_ahead and (message.statuses or message.volume or message.copies):
+                continue
             elif message.statuses is not None:
                 self.hooks.active()
                 self._confirmed.update(await self.hooks.store(message.statuses))

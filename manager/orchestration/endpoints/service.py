@@ -35,6 +35,7 @@ from skep.domain.messages.sleep import ActivityReport, ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Secret, Service, Task
+from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.database.rpc.errors import already_exists, duplicate_error
 from skep.manager.database.rpc.handshake import receive_handshake
@@ -43,6 +44,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.endpoints.core.errors import limit_errors
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.endpoints.core.path_reports import is_behind_nat, sanitize_report
+from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
 from skep.manager.orchestration.endpoints.core.routers import Routers
 from skep.manager.orchestration.endpoints.core.sleep import sanitize_activity
 from skep.manager.orchestration.mesh import list_manager_addresses
@@ -123,6 +125,13 @@ class CommittedRows(Protocol):
     def has_caught_up(self) -> bool:
         """Whether the store has caught up with a leader since this manager started."""
 
+    @property
+    def position(self) -> StatePosition:
+        """The position of the last applied commit."""
+
+    def contains(self, position: StatePosition) -> bool:
+        """Return whether the rows are, or follow from, the state at a position."""
+
     def subscribe(self, callback: Callable[[list[Change]], None]) -> object:
         """Register a callback that receives the changes of each commit."""
 
@@ -147,6 +156,7 @@ class EndpointServer:
         self._pinged: set[SubscriberKey] = set()
         self._has_caught_up = False
         self._routers = Routers()
+        self._reverts = RevertGuard()
         self._lost = LostNodes()
         self._suspects = PathSuspects()
         self.feed = EndpointFeed()
@@ -313,6 +323,9 @@ class EndpointServer:
         self._reject_duplicate(header.node_id, header.instance_id, address, header.boot_id)
         await self._catch_up()
         applied = header.applied_version
+        if not self._store.contains(header.position):
+            applied = 0
+            self._reverts.check_foreign(self._store.tables, header, self._env.now())
         subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
         subscriber.address, subscriber.boot_id = address, header.boot_id
         subscriber.is_behind_nat = is_behind_nat(address, peer_host(stream.peer))
@@ -356,6 +369,7 @@ class EndpointServer:
     async def _write(self, subscriber: _Subscriber, reader: asyncio.Task[None]) -> None:
         while not reader.done():
             self._reject_duplicate(*subscriber.key, subscriber.address, subscriber.boot_id)
+            self._reverts.check_not_ahead(self._store.tables, subscriber.node_id)
             subscriber.wake.clear()
             # The frames are a consistent snapshot: they are computed without awaiting, and they
             # carry their own version.
@@ -365,7 +379,10 @@ class EndpointServer:
                 subscriber.has_labels = files is not None
                 subscriber.sent = 0
             for frame in self.feed.update_since(
-                subscriber.sent, subscriber.node_id, has_router=subscriber.has_labels
+                subscriber.sent,
+                subscriber.node_id,
+                has_router=subscriber.has_labels,
+                position=self._store.position,
             ):
                 await subscriber.stream.send(frame)
             subscriber.sent = version

@@ -10,12 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
 from skep.domain.address import peer_host
-from skep.domain.base import ClusterId
+from skep.domain.base import ClusterId, NodeId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.joining import REMOVED
 from skep.domain.rows.authority import Authority, Certificate, Revocation, identity_id
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster
+from skep.domain.rows.positions import UnknownNode
 from skep.domain.rows.users import Quota, User
 from skep.errors import CallError, Code
 from skep.manager.database.raft.core.members import Members
@@ -49,6 +50,7 @@ class Authorizer:
         has_leader: Returns whether this manager knows the leader.
         sync_with_leader: Waits until this manager has caught up with the leader.
         on_denied: Called for each denied call.
+        on_unknown_node: Called if a worker is denied a session only because it is not listed.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class Authorizer:
         # between two changes that could revoke its access.
         self._valid_until: dict[Caller, int] = {}
         self.on_denied: DenialCallback = lambda caller, method, request, reason: None
+        self.on_unknown_node: Callable[[UnknownNode], None] = lambda node: None
         store.subscribe(self._on_commit, _ACCESS_ROWS)
 
     async def recognize(self) -> None:
@@ -108,11 +111,23 @@ class Authorizer:
             permissions.check(method, caller)
         except CallError as error:
             self.on_denied(caller, method, request, error.message)
+            if method == SESSION and self._is_unknown_node(caller):
+                node_id = NodeId(caller.identity.name)
+                self.on_unknown_node(UnknownNode(id=node_id, address=peer_host(caller.address)))
             raise
         if caller.identity.role not in permissions.ADMINS:
             permissions.check_request(method, request)
         if (caller.identity.role.renews or caller.identity.role) is Role.WORKER:
             self._reject_duplicate(caller, method)
+
+    def _is_unknown_node(self, caller: Caller) -> bool:
+        identity = caller.identity
+        return (
+            (identity.role, identity.cluster_id) == (Role.WORKER, self._cluster_id)
+            and caller.expires_at_ns > self._env.wall()
+            and self._revocation(caller) is None
+            and self._store.tables.get(Node, identity.name) is None
+        )
 
     def _reject_duplicate(self, caller: Caller, method: str) -> None:
         """Raise CallError if a worker calls from a known duplicate's address."""

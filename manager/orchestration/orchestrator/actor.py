@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import nullcontext
 
 from skep.domain.base import ServiceId, replace
@@ -19,6 +19,7 @@ from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateState
+from skep.domain.storage import has_writable_storage
 from skep.manager.database.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.database.store.core.authors import act_for, audit_deferred
 from skep.manager.database.store.core.command import Change
@@ -44,7 +45,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     may_have_unrecorded_storage,
     record_storage,
 )
-from skep.manager.orchestration.services import canary, failed_images
+from skep.manager.orchestration.services import ahead, canary, failed_images
 from skep.manager.orchestration.services.revisions import (
     find_rollback_blocker,
     latest_revision,
@@ -66,6 +67,7 @@ CONCURRENT_SERVICES = 8
 # Plans with more decisions are written one at a time, because a command must be able to hold the
 # node assignments and addresses of all its new tasks.
 SMALL_PLAN = 10
+AWAIT_NODES_S = 0.2
 
 
 class ServiceReconciler(Reconciler):
@@ -95,25 +97,36 @@ class ServiceReconciler(Reconciler):
 
 
 class Orchestrator(ServiceReconciler):
-    """Reconciler that keeps services in their desired state and starts due job runs."""
+    """Reconciler that keeps services in their desired state and starts due job runs.
+
+    Services with storage are left alone while `awaits_nodes` returns True.
+    """
 
     kinds = ServiceReconciler.kinds | {BackupSettings}
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - only one caller
         self,
         env: Env,
         mailbox: Mailbox[Hashable],
         store: Store,
         term: int,
         silent_ns: SilentNs = never_silent,
+        awaits_nodes: Callable[[], bool] = bool,
     ) -> None:
         super().__init__(env, mailbox, store, term)
         self._silent_ns = silent_ns
+        self._awaits_nodes = awaits_nodes
+        self._ahead: set[str] = set()
         # Starting thousands of tasks must not trigger thousands of passes over their services.
         self._settled: set[ServiceId] = set()
         # Plans that are about to be written, with the snapshots that they were computed from.
         self._planned: dict[ServiceId, tuple[Snapshot, Plan]] = {}
         self._serial_lock = asyncio.Lock()
+
+    def all_keys(self) -> tuple[Hashable, ...]:
+        """Return the IDs of all services, and note which nodes are ahead."""
+        self._ahead = {node.id for node in self.store.tables.all(Node) if node.is_ahead}
+        return super().all_keys()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the services that a change affects.
@@ -134,6 +147,8 @@ class Orchestrator(ServiceReconciler):
             return ()
         if type(row) is BackupSettings:
             return tuple(job.id for job in self.store.tables.all(Service) if job.spec.schedule)
+        if type(row) is Node and (row.is_ahead or row.id in self._ahead):
+            return self.all_keys()
         keys = super().keys_for(change)
         if type(row) is not Node or not _affects_placement(change):
             return keys
@@ -144,6 +159,9 @@ class Orchestrator(ServiceReconciler):
         """Move one service toward its desired state."""
         service_id = ServiceId(str(key))
         self._settled.discard(service_id)
+        if not await self._protect_newer_state(service_id):
+            self.requeue_after(key, AWAIT_NODES_S)
+            return
         snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
         if snapshot is not None and may_have_unrecorded_storage(snapshot.service, snapshot.tasks):
             new_id = self.env.ids.new_id
@@ -178,6 +196,18 @@ class Orchestrator(ServiceReconciler):
             self._settled.add(service_id)
         if plan.recheck_at_ns is not None:
             self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
+
+    async def _protect_newer_state(self, service_id: ServiceId) -> bool:
+        """Hold the slots of nodes that are ahead. Return False if it is too early to tell."""
+        view = self.store.tables
+        if (service := view.get(Service, service_id)) is None:
+            return True
+        tasks = view.tasks_of_service(service_id)
+        if self._awaits_nodes() and has_writable_storage(service.spec, tasks):
+            return False
+        if self._ahead or service.holds:
+            await self.update_if_due(lambda tx: ahead.sync_holds(tx, service_id, self._ahead))
+        return True
 
     async def _apply_plan(self, key: Hashable, service_id: ServiceId) -> Plan:
         """Write the latest plan.

@@ -60,6 +60,7 @@ def find_blocker(view: View, service: Service, hold: ServiceHold | None = None) 
 def _is_stopping(view: View, service: Service) -> bool:
     tasks = view.tasks_of_service(service.id)
     holds = [hold for hold in service.holds if not (hold.is_released or service.spec.mode.is_job)]
+    holds = [hold for hold in holds if hold.node_id is None]
     return any(
         (service.is_stopped or any(hold.covers(task.slot) for hold in holds))
         and _is_alive(view, task)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import EndpointUpdate, NetworkEntry, NodeEntry, ServiceEndpoints
 from skep.domain.messages.netproxy_errors import NetproxyError
+from skep.domain.rows.positions import StatePosition
 from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.runtime.backoff import backoff_delay
@@ -128,12 +129,13 @@ Effect = SendFollow | SendApplied | Apply | Save | SetRetry | Reconnect
 class EndpointTable:
     """State machine for receiving, applying and acknowledging endpoint updates.
 
-    `held` is the latest fully received snapshot, and `applied_version` is the latest version that
-    the data plane has confirmed.
+    `held` is the latest fully received snapshot, and `position` identifies its state.
+    `applied_version` is the latest version that the data plane has confirmed.
     """
 
     def __init__(self) -> None:
         self.held = ClusterSnapshot()
+        self.position = StatePosition()
         self.applied_version = 0
         self.errors: tuple[NetproxyError, ...] = ()
         self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()  # `held.services`
@@ -235,6 +237,7 @@ class EndpointTable:
         for service_id, service in self._services.items():
             if services.get(service_id) == service:
                 services[service_id] = service
+        self.position = frames[-1].position or self.position
         return self._store(version, DeltaMap(services), nodes, networks)
 
     def _increment(self, frames: list[EndpointUpdate]) -> list[Effect]:
@@ -260,6 +263,7 @@ class EndpointTable:
             services.update((item.service_id, item) for item in frame.services)
             nodes.update((item.node_id, item) for item in frame.nodes)
             networks.update((item.network_id, item) for item in frame.networks)
+        self.position = frames[-1].position or self.position
         return self._store(version, self._services.with_changes(services), nodes, networks)
 
     def _store(

@@ -189,8 +189,11 @@ async def retry(cluster: Cluster, options: ContinueRestoreOptions) -> None:
 
 @session.on_cluster
 async def resume(cluster: Cluster, options: ResumeOptions) -> None:
-    """End the pause that follows a restore."""
-    problems = await cluster.recovery.resume()
-    print("Backup schedules, retention, scheduled jobs and notifications are active.")
-    for problem in problems:
+    """Take control of the nodes that are ahead, or end the pause that follows a restore."""
+    response = await cluster.recovery.resume(force=options.force)
+    if response.nodes:
+        print(f"These nodes follow the managers again: {', '.join(sorted(response.nodes))}")
+    else:
+        print("Backup schedules, retention, scheduled jobs and notifications are active.")
+    for problem in response.problems:
         output.warn(printable(problem))

@@ -28,7 +28,7 @@ from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import NodeId
 from skep.domain.rows.objects import ProcessPolicy
-from skep.explain.recovery import PAUSED_NOTICE
+from skep.explain.recovery import PAUSED_NOTICE, list_revert_warnings
 from skep.localcluster import cluster as local
 
 
@@ -163,8 +163,13 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
                 output.note(f"skep: warning: {view.metrics.disk_problem}")
         # Without a leader, a manager that has restarted may have no database to read.
         has_leader = any(view.node_id == snapshot.leader_id for view in snapshot.managers)
-        if has_leader and (await cluster.info(allow_stale=True)).is_paused:
-            output.note(PAUSED_NOTICE)
+        if has_leader:
+            info = await cluster.info(allow_stale=True)
+            if info.is_paused:
+                output.note(PAUSED_NOTICE)
+            nodes = await cluster.nodes.list(allow_stale=True)
+            for text in list_revert_warnings(info.cluster, nodes):
+                output.warn(text)
     if is_table and (warning := core.even_warning(manager_status.voters(snapshot.managers))):
         output.note(warning)
 

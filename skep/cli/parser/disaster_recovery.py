@@ -25,6 +25,8 @@ class ContinueRestoreOptions(ClusterOptions):
 class ResumeOptions(ClusterOptions):
     """Options for `skep cluster resume`."""
 
+    force: bool
+
 
 def recovery_flags(parser: Parser) -> None:
     """Add the flags that apply only if the backup is at a destination."""
@@ -56,5 +58,6 @@ def add_recovery_commands(cluster: Subparsers) -> None:
         node_count_flag,
         target,
     )
-    text = "resume schedules and notifications after a restore"
-    command(cluster, "resume", "disaster_recovery.resume", ResumeOptions, text, target)
+    text = "return to normal operation after a restore, or after managers were reverted"
+    resume = command(cluster, "resume", "disaster_recovery.resume", ResumeOptions, text, target)
+    resume.switch("--force", "stop or downgrade services on nodes that are ahead of the managers")

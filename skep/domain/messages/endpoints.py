@@ -25,6 +25,7 @@ from skep.domain.messages.sleep import ActivityReport, SleepSettings
 from skep.domain.rows.datapaths import PathCheck, PathReport, PathSuspects
 from skep.domain.rows.nodes import MTU_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, Node
 from skep.domain.rows.objects import Attachment, Network, Task, Vip
+from skep.domain.rows.positions import StatePosition
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import EndpointMode, ExposedPort, Port
@@ -306,6 +307,8 @@ class EndpointUpdate(Struct, frozen=True, kw_only=True):
     """Sent only to nodes that run an ingress router."""
     lost: LostNodes | None = None
     suspects: PathSuspects | None = None
+    position: StatePosition | None = None
+    """Identifies the state at `version`."""
 
 
 class FollowRequest(Struct, frozen=True, kw_only=True):
@@ -326,6 +329,8 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     """The IP address of the netproxy's machine."""
     boot_id: str = ""
     """In a mesh, the kernel's boot ID, which identifies the machine instead of its address."""
+    position: StatePosition = StatePosition()
+    """The state of the netproxy's endpoints."""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):

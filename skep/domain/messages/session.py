@@ -28,6 +28,7 @@ from skep.domain.rows.copies import CopyReport, ExpectedCopy
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import StorageDirective
+from skep.domain.rows.positions import HeldTask, StatePosition
 from skep.domain.rows.stacks import HostPath
 from skep.domain.spec.service import ServiceSpec
 
@@ -79,6 +80,10 @@ class RegisterRequest(Struct, frozen=True, kw_only=True):
     """The manager addresses that the worker last received, so that they need not be resent."""
     machine: MachineClaim | None = None
     """Distinguishes the node from clones of its machine."""
+    position: StatePosition = StatePosition()
+    """The state from which the worker's latest assignments were computed."""
+    tasks: tuple[HeldTask, ...] = ()
+    """The worker's tasks, which matter only if it is ahead of the leader."""
 
 
 class Heartbeat(Struct, frozen=True, kw_only=True):
@@ -157,6 +162,12 @@ class RegisterResponse(Struct, frozen=True, kw_only=True):
     """Maximum reconnection jitter. After losing its session, a worker waits a random time up to
     this value before looking for the next leader, to avoid a thundering herd.
     """
+    is_behind: bool = False
+    """Whether the worker is ahead of the leader. The session then carries no assignments or
+    directives, but its heartbeats keep the worker from fencing its tasks.
+    """
+    resets_term: bool = False
+    """Whether an admin has discarded the worker's state, including its highest term."""
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted, so that it is safe to log."""
@@ -244,6 +255,8 @@ class AssignmentSet(Struct, frozen=True, kw_only=True):
     credentials: tuple[RegistryCredentials, ...] = ()
     has_credentials: bool = False
     """Whether `credentials` replaces all earlier registry credentials."""
+    position: StatePosition | None = None
+    """In the last frame, the state from which the set was computed."""
 
 
 class StatusesStored(Struct, frozen=True, kw_only=True):

@@ -20,6 +20,10 @@ class ServiceHold(Struct, frozen=True, kw_only=True):
     is_ordered: bool = True
     """Whether the slots stop and start in the stack's dependency order."""
     ignores_budget: bool = False
+    node_id: NodeId | None = None
+    """If set, the hold belongs to this node, which is ahead of the managers, rather than to an
+    operation. The slots' tasks then keep running.
+    """
 
     def covers(self, slot: int) -> bool:
         """Return whether the hold applies to a slot."""

@@ -12,6 +12,7 @@ from skep.domain.mesh import MeshLocation
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.datapaths import PathFault
 from skep.domain.rows.objects import Object
+from skep.domain.rows.positions import NewerState, StatePosition
 from skep.domain.spec.service import PROCESS
 
 RELEASE_ATTRIBUTE = "skep"
@@ -300,11 +301,20 @@ class Node(Object, frozen=True, kw_only=True):
     reboot: NodeReboot | None = None
     unresponsive_until_ns: int = 0
     """When the node last stopped being unresponsive, by returning or by being marked down."""
+    newer_state: NewerState | None = None
+    """Set while the node is ahead of the managers."""
+    discarded_position: StatePosition | None = None
+    """The position of the last newer state that an admin has discarded."""
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the node has acted on commits that the managers have lost. It takes no orders."""
+        return self.newer_state is not None
 
     @property
     def is_responsive(self) -> bool:
-        """Whether the node is in contact with the leader."""
-        return self.state is NodeState.READY and not self.is_unresponsive
+        """Whether the node is in contact with the leader, and follows it."""
+        return self.state is NodeState.READY and not self.is_unresponsive and not self.newer_state
 
     @property
     def is_rebooting(self) -> bool:
@@ -316,6 +326,8 @@ class Node(Object, frozen=True, kw_only=True):
         """The node's state for display."""
         if self.is_rebooting:
             return "rebooting"
+        if self.is_ahead and self.state is NodeState.READY:
+            return "ahead"
         return "unresponsive" if self.is_unresponsive else self.state.value
 
     @property

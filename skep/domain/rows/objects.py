@@ -32,6 +32,7 @@ from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.copies import LossCause, RecordedCopy, RetainedCopy
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
+from skep.domain.rows.positions import Epoch, UnknownNode
 from skep.domain.rows.problems import Cause, TaskReason
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
@@ -105,6 +106,10 @@ class Cluster(Object, frozen=True, kw_only=True):
     `network.routes`. The ingress network is allocated before any node has registered.
     """
     schedules: tuple[OperationSchedule, ...] = ()
+    epochs: tuple[Epoch, ...] = ()
+    """The latest epochs, oldest first."""
+    unknown_nodes: tuple[UnknownNode, ...] = ()
+    """The unknown workers that are trying to register."""
 
     def get_interval_ns(self, kind: str) -> int:
         """Return the interval of a kind of operation, or 0 if it has no schedule."""
@@ -236,7 +241,7 @@ class Service(Object, frozen=True, kw_only=True):
     text names the unavailable members.
     """
     holds: tuple[ServiceHold, ...] = ()
-    """The backups, restores and moves that keep some or all slots stopped."""
+    """The operations that keep slots stopped, and the nodes that keep slots as they are."""
     hold_ended_at_ns: int = 0
     """When the last hold, or a task's wait for lost data, ended. The deadlines of updates count
     from this time at the earliest.

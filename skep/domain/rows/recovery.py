@@ -32,13 +32,20 @@ class ContinueRecoveryRequest(Struct, frozen=True, kw_only=True):
 
 
 class ResumeClusterRequest(Struct, frozen=True, kw_only=True):
-    """Resumes the schedules and notifications that a cluster restore has paused."""
+    """Makes the nodes that are ahead of the managers follow them again.
+
+    If there are none, it resumes the schedules and notifications that a cluster restore has paused.
+    """
 
     request_id: str
+    force: bool = False
+    """Whether services on those nodes may be stopped or downgraded."""
 
 
 class ResumeClusterResponse(Struct, frozen=True, kw_only=True):
     """Confirms that the cluster is no longer paused."""
 
     problems: tuple[str, ...] = ()
-    """What the cluster's recovery has not restored, and how to resolve it."""
+    """What the cluster's recovery has not restored, or what `force` has allowed."""
+    nodes: tuple[str, ...] = ()
+    """The names of the nodes that were ahead."""

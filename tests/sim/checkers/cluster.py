@@ -69,6 +69,8 @@ class ClusterChecker:
         """If false, workers may lie about their own tasks, and releases are not checked, because
         users may override their order and policies and move ports within a stack.
         """
+        self.is_reverted = False
+        """Whether the managers have lost commits, so that nodes may be ahead of them."""
         self._history: dict[int, bytes] = {}
         self._leaders: dict[int, str] = {}
         self._placed: dict[TaskId, NodeId] = {}
@@ -88,6 +90,11 @@ class ClusterChecker:
     def last(self) -> int:
         """Index of the last command that any manager has applied."""
         return self._last_index
+
+    def continue_after_revert(self, latest: ClusterChecker) -> None:
+        """Take over from the checker of a history that the managers have lost."""
+        self.is_reverted = True
+        self._placed.update(latest._placed)
 
     def leads(self, manager: str, term: int) -> None:
         """Record a leader, and check that its term has no other leader."""
@@ -169,6 +176,8 @@ class ClusterChecker:
     def _check_change(self, change: Change, tables: Tables) -> None:
         row, old = change.row, change.old
         is_removed = tables.get(type(row), row.id) is None
+        if isinstance(row, Node) and row.is_ahead and self.expects_honesty and not self.is_reverted:
+            self._fail(f"{row.name} is recorded as ahead of managers that have lost nothing")
         if isinstance(row, Task):
             if is_removed:
                 self._task_removed(row, tables)
@@ -238,7 +247,8 @@ class ClusterChecker:
     def _check_placement(self, task: Task, tables: Tables, context: str) -> None:
         node = tables.get(Node, task.node_id or "")
         spec = task_spec(tables, task)
-        if node is None or spec is None:
+        # After a revert, rows are created for tasks that are already running, to stop them.
+        if node is None or spec is None or (self.is_reverted and not task.is_wanted):
             return
         before = self._nodes_before.get(node.id, node)
         if not (_is_schedulable(node) or _is_schedulable(before)):

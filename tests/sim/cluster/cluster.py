@@ -251,6 +251,8 @@ class SimCluster:
 
     def _check_machines(self, now: float, acknowledged: list[int]) -> None:
         self._checked_at, self._acknowledged = now, acknowledged
+        if self.checker.is_reverted:
+            return  # Machines may have endpoints and secrets from another history.
         managers = self.processes[: len(self._names)]
         for worker in self.workers:
             is_calm = worker.plane_behavior.is_calm()
@@ -342,7 +344,7 @@ class SimCluster:
             self.world.problem(
                 f"violation: managers stop {task.name} of run {task.run} while it is running"
             )
-        if machine is None or not is_unwanted:
+        if machine is None or not is_unwanted or self.checker.is_reverted:
             return  # Its worker stops it immediately, because it is unhealthy or fenced.
         network_states = [peer.network_state() for peer in self.workers if peer.proxy.is_up]
         now, task = self.world.now(), assignment.task

@@ -22,6 +22,7 @@ from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     MTU_ATTRIBUTE,
     NodeDescription,
+    NodeRole,
     RemovedVolume,
 )
 from skep.domain.spec.service import PROCESS
@@ -129,6 +130,7 @@ class Worker:
         self.volumes = volumes
         # What the machine's processes report after their next start.
         self.node_id = NodeId(name)
+        self.role = NodeRole.WORKER
         self.address = f"127.{BLOCK}.0.{int(name[1:])}"
         self.fingerprint = self.boot_id = ""
         self.mesh: MeshLocation | None = None
@@ -204,6 +206,7 @@ class Worker:
                 mesh=self.mesh,
             ),
             managers=self.managers,
+            role=self.role,
             fingerprint=self.fingerprint,
         )
         network = TaskNetwork(env, ATTACH, KERNEL, self.engines)

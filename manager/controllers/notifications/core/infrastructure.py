@@ -7,8 +7,9 @@ from functools import partial
 
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Cluster, Service, Task
 from skep.explain import datapaths
+from skep.explain.recovery import describe_ahead, describe_unknown
 from skep.explain.text import join_names
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.controllers.notifications.core.conditions import Condition, State
@@ -26,6 +27,8 @@ MANAGER_DELAY_S = 30.0
 DISK_DELAY_S = 30.0
 # Traffic is rerouted within seconds, so a brief failure needs no message.
 PATHS_DELAY_S = 15.0
+# Long enough for the other nodes to register, so that they share a message.
+REVERT_DELAY_S = 3.0
 EXPIRY_WARNING_NS = 14 * 86_400 * SECOND_NS
 # Automatic renewals are due while at least a fifth of the lifetime remains.
 EXPIRY_WARNING_FRACTION = 1 / 6
@@ -40,6 +43,7 @@ _CERTIFICATES = {
 
 def observe_nodes(view: View, unreachable: Collection[str], now_ns: int) -> Iterator[Condition]:
     """Yield the conditions of all nodes. `unreachable` has the node IDs of lost managers."""
+    yield from _check_reverts(view)
     for node in tuple(view.all(Node)):
         yield _check_node(view, node, unreachable, now_ns)
         yield _check_disk(node)
@@ -47,6 +51,19 @@ def observe_nodes(view: View, unreachable: Collection[str], now_ns: int) -> Iter
         # The state of a node that runs tasks reflects only its agent.
         if node.control_address and node.runs_tasks:
             yield _check_manager(view, node, unreachable)
+
+
+def _check_reverts(view: View) -> Iterator[Condition]:
+    for node in tuple(view.all(Node)):
+        if node.is_ahead:
+            title = f"Node {node.name} is ahead of the managers"
+            details = [describe_ahead((node.name,))]
+            yield Condition(f"ahead/{node.id}", State.FAILING, title, details.copy, REVERT_DELAY_S)
+    for cluster in tuple(view.all(Cluster)):
+        if cluster.unknown_nodes:
+            title = "Unknown nodes are trying to connect"
+            details = [describe_unknown(cluster.unknown_nodes)]
+            yield Condition("unknown-nodes", State.FAILING, title, details.copy, REVERT_DELAY_S)
 
 
 def _check_node(view: View, node: Node, unreachable: Collection[str], now_ns: int) -> Condition:

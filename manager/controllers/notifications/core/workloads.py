@@ -125,7 +125,7 @@ class Workloads:
             return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")
         for hold in service.holds:
             is_overdue = self._now_ns - hold.changed_at_ns > HOLD_LIMIT_S * SECOND_NS
-            if is_overdue and not is_up and not self._is_stranded(service):
+            if is_overdue and not (is_up or hold.node_id) and not self._is_stranded(service):
                 title = f"Service {service.name} is still stopped: {hold.reason}"
                 return Condition(key, State.FAILING, title, self._describe(service))
         if self._is_failure_expected(service, stack):

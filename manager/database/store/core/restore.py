@@ -80,6 +80,7 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
         case User():
             return replace(row, serials=(), expires_at_ns=0)
         case Cluster():
+            row = replace(row, epochs=(), unknown_nodes=())
             return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():
             memory_bytes = row.spec.task.reservations.memory_bytes or 0

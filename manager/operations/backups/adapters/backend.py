@@ -32,7 +32,8 @@ from skep.restic.runner import Restic
 
 def create_context(execs: ExecProxy, term: int) -> BackupContext:
     """Return the dependencies of backups and cleanups for one term."""
-    return BackupContext(execs.env, execs.store, term, ResticBackend(execs), execs.cluster_id)
+    backend, awaits_nodes = ResticBackend(execs), execs.leader.awaits_nodes
+    return BackupContext(execs.env, execs.store, term, backend, execs.cluster_id, awaits_nodes)
 
 
 class ResticBackend:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.operations import (
     Operation,
     OperationKind,
@@ -22,6 +23,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step, create
 from skep.manager.operations.recovery.core import status
 from skep.manager.operations.recovery.core.database import build_operation
+from skep.manager.operations.recovery.core.reverts import discard_newer_state
 
 
 def continue_recovery(
@@ -50,7 +52,14 @@ def continue_recovery(
 def resume_cluster(
     tx: Transaction, request: ResumeClusterRequest, new_id: NewId
 ) -> ResumeClusterResponse:
-    """End the pause. Raises CallError while data is being restored."""
+    """Take control of the nodes that are ahead or, if there are none, end the pause.
+
+    Raises:
+        CallError: That would stop or change a service, or data is being restored.
+    """
+    if ahead := [node for node in tx.all(Node) if node.is_ahead]:
+        effects = discard_newer_state(tx, ahead, new_id, force=request.force)
+        return ResumeClusterResponse(problems=effects, nodes=tuple(node.name for node in ahead))
     settings, step = tx.get(BackupSettings, SETTINGS_ID), _find_latest(tx, new_id)
     active = None if step is None or step.operation.is_finished else step
     wait = None if active is None else status.find_pending_step(active)

@@ -70,7 +70,7 @@ def store_reports(
             container_id=container_id,
             start_bound_ns=min(max(report.status.start_bound_ns, 0), START_BOUND_LIMIT_NS),
             cause=_valid_cause(report.status.cause),
-            volumes=_valid_volumes(report.status.volumes),
+            volumes=valid_volumes(report.status.volumes),
         )
         reported = _with_timestamps(_with_status(task, status, tx.now_ns), tx.now_ns)
         was_ready = task.status.is_ready or task.status.state is not TaskState.RUNNING
@@ -105,7 +105,7 @@ def _valid_cause(cause: Cause | None) -> Cause | None:
     return Cause(code=cause.code, details=tuple(facts))
 
 
-def _valid_volumes(volumes: Pairs) -> Pairs:
+def valid_volumes(volumes: Pairs) -> Pairs:
     """Return the anonymous volumes that a worker reported, without malformed entries."""
     if not volumes:
         return ()

@@ -30,6 +30,7 @@ from skep.domain.messages.endpoints import (
 from skep.domain.options.templates import task_hostname
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Service, Task
+from skep.domain.rows.positions import StatePosition
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
@@ -199,10 +200,18 @@ class EndpointFeed:
         encoded, networks = self._index.get(service_id), self._node_networks.for_node(node_id)
         return encoded is not None and encoded.for_node(networks, has_router=has_router) is not None
 
-    def update_since(self, version: int, node_id: NodeId, *, has_router: bool) -> list[bytes]:
+    def update_since(
+        self,
+        version: int,
+        node_id: NodeId,
+        *,
+        has_router: bool,
+        position: StatePosition | None = None,
+    ) -> list[bytes]:
         """Return the frames that bring a node's netproxy from `version` to the current version.
 
         If `version` is too old or unknown to this feed, the frames contain the node's full state.
+        `position` identifies the current version.
         """
         is_complete = version < self._floor or version > self.version or version == 0
         since = None if is_complete else version
@@ -227,7 +236,10 @@ class EndpointFeed:
         }
         nodes = {key: self._nodes.present.get(key) for key in self._nodes.since(since)}
         frame = EndpointUpdate(
-            from_version=since or 0, version=self.version, is_complete=is_complete
+            from_version=since or 0,
+            version=self.version,
+            is_complete=is_complete,
+            position=position,
         )
         first = replace(
             frame,

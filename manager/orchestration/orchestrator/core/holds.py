@@ -22,8 +22,11 @@ RECHECK_NS = SECOND_NS // 5
 
 
 def stop_held_slots(snapshot: Snapshot, slots: Mapping[int, Slot], plan: Plan) -> frozenset[int]:
-    """Replace the placed tasks of held slots, and return the numbers of those slots."""
-    stopped: set[int] = set()
+    """Replace the placed tasks of held slots, and return the numbers of those slots.
+
+    The slots of a node that is ahead are returned too, but keep their tasks.
+    """
+    stopped = {slot for hold in snapshot.service.holds if hold.node_id for slot in hold.slots}
     for hold in snapshot.service.holds:
         placed = [
             slot

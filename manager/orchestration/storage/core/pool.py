@@ -44,7 +44,9 @@ def _changed(pool: StoragePool, bricks: tuple[Brick, ...], new: Iterable[Brick])
 
 def plan_pool(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     """Return the pool after its next step, or unchanged if there is nothing to do."""
-    if not pool.bricks:
+    # A storage node that is ahead of the managers may belong to a later arrangement of the pool.
+    members = filter(None, (nodes.get(brick.node_id) for brick in pool.bricks))
+    if not pool.bricks or any(node.is_ahead for node in members):
         return pool
     pool = _with_losses(pool, nodes, now_ns)
     live = [index for index, brick in enumerate(pool.bricks) if is_ready(nodes, brick.node_id)]

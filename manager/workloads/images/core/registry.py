@@ -317,7 +317,7 @@ def _addresses(view: View, image: Image, reader: str) -> Iterator[str]:
 def address_of(node: Node) -> str:
     """Return the address at which a node serves images to peers, or "" if it is unavailable."""
     host, port = node.peer_address, image_port(node.description.attributes)
-    if not node.is_responsive or not host or port is None:
+    if node.state is not NodeState.READY or node.is_unresponsive or not host or port is None:
         return ""
     return format_address((parse_host(host), port))
 

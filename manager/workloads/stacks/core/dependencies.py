@@ -21,6 +21,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.explain.state import problems
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.orchestration.services.ahead import is_release_ahead
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
@@ -84,7 +85,8 @@ class DependencyChecker:
             return ""
         for dependency in self._dependencies_of(change.name):
             if reason := self._unmet_reason(dependency):
-                return reason
+                # Otherwise, the earlier release would run again until the dependency is met.
+                return "" if is_release_ahead(self._view, self.specs[change.name]) else reason
         return ""
 
     def is_done(self, change: ServiceChange) -> bool:

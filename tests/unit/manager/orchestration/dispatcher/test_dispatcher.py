@@ -33,15 +33,17 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.authority import Revocation, identity_id
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState, as_unavailable
-from skep.domain.rows.objects import Registry, Revision, Task, TaskStatus
+from skep.domain.rows.objects import Cluster, Registry, Revision, Task, TaskStatus
+from skep.domain.rows.positions import UnknownNode
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.manager.database.raft.core.model import ProposalUnknown
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.database.store.store import Store
+from skep.manager.database.store.store import NotLeading, Store
 from skep.manager.orchestration.dispatcher import nodestates
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
+from skep.manager.orchestration.dispatcher.census import UNKNOWN_NODE_EXPIRY_S
 from skep.manager.orchestration.dispatcher.core.heartbeats import MAX_INVITATIONS
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S, min_fencing_delay_s
 from skep.manager.orchestration.dispatcher.core.nodes import ManagerRow
@@ -221,12 +223,51 @@ def test_description_without_encryption_attributes_keeps_previous_ones() -> None
     with_setup(body)
 
 
+def test_a_worker_that_is_ahead_gets_heartbeats_but_no_assignments() -> None:
+    async def body(setup: Setup) -> None:
+        stream, _ = setup.open(hello(highest_term=4, managers=(M1.control_address,)))
+        stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
+        await asyncio.sleep(0.1)
+        welcome, *rest = stream.messages(LeaderMessage)
+        assert welcome.registered is not None
+        assert (welcome.registered.is_behind, welcome.registered.resets_term) == (True, False)
+        assert rest == [LeaderMessage(heartbeat=Heartbeat(number=1))]
+        assert setup.node().status == "ahead"
+
+    with_setup(body)
+
+
+def test_a_deposed_leader_does_not_record_a_worker_as_ahead() -> None:
+    async def body(setup: Setup) -> None:
+        setup.raft.term = 4
+        stream, served = setup.open(hello(highest_term=4))
+        with pytest.raises(NotLeading):
+            await served
+        setup.served.remove(served)
+        assert not stream.messages(LeaderMessage)
+        assert setup.store.tables.get(Node, "w1") is None
+
+    with_setup(body)
+
+
+def test_unknown_workers_are_recorded_while_they_try_to_register() -> None:
+    async def body(setup: Setup) -> None:
+        await setup.store.update(lambda tx: tx.create(Cluster(id=CLUSTER)))
+        unknown = UnknownNode(id=NodeId("w9"), address="192.0.2.9")
+        setup.dispatcher.census.rejected(unknown)
+        await asyncio.sleep(1.0)
+        assert [row.unknown_nodes for row in setup.store.tables.all(Cluster)] == [(unknown,)]
+        await asyncio.sleep(UNKNOWN_NODE_EXPIRY_S)
+        assert [row.unknown_nodes for row in setup.store.tables.all(Cluster)] == [()]
+
+    with_setup(body)
+
+
 def test_invalid_registrations_get_no_session() -> None:
     async def body(setup: Setup) -> None:
         for message, code in (
             (hello(cluster_id=ClusterId("other")), Code.PERMISSION_DENIED),
             (hello(format=99), Code.FAILED_PRECONDITION),
-            (hello(highest_term=4), Code.UNAVAILABLE),
             (WorkerMessage(heartbeat=Heartbeat(number=1)), Code.FAILED_PRECONDITION),
         ):
             assert (await setup.expect_rejection(message)).code is code

@@ -96,7 +96,13 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "name",
         SCALAR: "role",
         BOUNDED: "instance_id",
-        NESTED: "description machine",
+        NESTED: "description machine position tasks",
+    },
+    "StatePosition": {BOUNDED: "epoch_id", SCALAR: "version wall_ns"},
+    "HeldTask": {
+        VALIDATED: "id slot volumes",
+        BOUNDED: "service_name image release",
+        SCALAR: "created_at_ns is_live",
     },
     "NodeDescription": {
         DERIVED: "hostname",
@@ -178,6 +184,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "FollowRequest": {
         MATCHED: "format cluster_id node_id applied_version instance_id address boot_id",
         SCALAR: "has_labels",
+        NESTED: "position",
     },
     "PathReport": {NESTED: "failures", VALIDATED: "unlisted"},
     "PathCheck": {NESTED: "results", RELAYED: "problems"},

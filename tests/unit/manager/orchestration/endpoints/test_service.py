@@ -29,6 +29,7 @@ from skep.domain.messages.netproxy_errors import (
 )
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Object
+from skep.domain.rows.positions import StatePosition
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import Port
@@ -58,6 +59,11 @@ class FakeStore:
         self.tables.put(self._row)
         self._subscriber: Callable[[list[Change]], None] = lambda _: None
         self.has_caught_up = True
+        self.position = StatePosition()
+
+    def contains(self, position: StatePosition) -> bool:
+        """See `Store.contains`."""
+        return True
 
     def subscribe(self, subscriber: Callable[[list[Change]], None]) -> None:
         self._subscriber = subscriber

@@ -1,0 +1,178 @@
+"""Makes the nodes that are ahead of the managers follow them again, at an admin's request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from skep.domain.base import VolumeId, replace
+from skep.domain.release_digest import release_digest
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import (
+    AnonymousMount,
+    Service,
+    Task,
+    TaskStatus,
+    Volume,
+    VolumeLocation,
+)
+from skep.domain.rows.operations import OperationKind
+from skep.domain.rows.positions import HeldTask
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import DOCKER
+from skep.domain.storage import is_engine_generated, may_be_anonymous_volume_of
+from skep.explain.operations import display_id
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core import claims
+from skep.manager.operations.core.step import NewId
+from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.storage import write_locations
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.services.ahead import list_claims
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.volumes.anonymous import volumes_of_service
+
+LINES_LIMIT = 40
+
+
+class _Claim(NamedTuple):
+    node: Node
+    service: Service
+    held: HeldTask
+
+    def build_task(self) -> Task:
+        """Return a row for the task, which makes its successor wait until it has stopped."""
+        return Task(
+            id=self.held.id,
+            service_id=self.service.id,
+            service_name=self.service.name,
+            revision=self.service.task_revision,
+            slot=self.held.slot,
+            desired_state=DesiredState.REMOVE,
+            status=TaskStatus(state=TaskState.ASSIGNED),
+            node_id=self.node.id,
+            retains_volumes=bool(self.held.volumes),
+            volumes=self.held.volumes,
+        )
+
+
+def discard_newer_state(
+    tx: Transaction, nodes: Sequence[Node], new_id: NewId, *, force: bool
+) -> tuple[str, ...]:
+    """Subject nodes that are ahead to the database, and return what that stops or changes.
+
+    Their tasks are replaced, and the replacements use the data that those tasks have written.
+
+    Raises:
+        CallError: A service would be stopped or changed, and `force` is not set.
+    """
+    effects = [effect for node in nodes for effect in _describe_changes(tx, node)]
+    effects += (
+        f"{operation.title} would continue, although it may have finished since; to prevent "
+        f"that, run 'skep operation cancel {display_id(operation)}'"
+        for operation in claims.list_active(tx)
+        if operation.kind in (OperationKind.MOVE, OperationKind.RESTORE, OperationKind.IMPORT)
+    )
+    found = sorted(_find_claims(tx, nodes), key=lambda claim: claim.held.created_at_ns)
+    # A slot may have moved between two of the nodes.
+    for claim in {(claim.service.id, claim.held.slot): claim for claim in found}.values():
+        if claim.service.spec.mode.is_counted:
+            effects += _follow_data(tx, claim, new_id)
+    effects = list(dict.fromkeys(effects))
+    if len(effects) > LINES_LIMIT:
+        effects[LINES_LIMIT:] = [f"and {len(effects) - LINES_LIMIT} more"]
+    if effects and not force:
+        raise failed_precondition(
+            "the managers' state differs from what the nodes run:\n"
+            + "".join(f"  {effect}\n" for effect in effects)
+            + "Deploy the latest files with 'skep deploy --detach' and try again, or accept this "
+            "with 'skep cluster resume --force'"
+        )
+    for node in nodes:
+        _release_node(tx, node)
+    for claim in found:
+        is_awaited = claim.held.is_live and not claim.service.spec.mode.is_job
+        if is_awaited and tx.get(Task, claim.held.id) is None:
+            tx.create(claim.build_task())
+    return tuple(effects)
+
+
+def _find_claims(tx: Transaction, nodes: Sequence[Node]) -> Iterator[_Claim]:
+    for node in nodes:
+        assert node.newer_state is not None, node.id
+        for name in sorted({held.service_name for held in node.newer_state.tasks}):
+            if (service := tx.named(Service, name)) and not service.is_removing:
+                yield from (_Claim(node, service, held) for held in list_claims(tx, service, node))
+
+
+def _describe_changes(tx: Transaction, node: Node) -> Iterator[str]:
+    assert node.newer_state is not None, node.id
+    for held in node.newer_state.tasks:
+        if tx.get(Task, held.id) is not None:
+            continue
+        service = tx.named(Service, held.service_name)
+        subject = f"{held.service_name or f'task {held.id}'} on {node.name}"
+        if service is not None and held.release != release_digest(service.spec):
+            image = service.spec.task.run.image
+            change = f"{held.image} to {image}" if image != held.image else "other settings"
+            yield f"{subject} would be changed, and possibly downgraded: {change}"
+        elif held.is_live and service is None:
+            yield f"{subject} would be stopped, because the managers do not know it"
+        elif held.is_live and service and not _is_wanted(service):
+            yield f"{subject} would be stopped, because it is stopped, removed or scaled to 0"
+
+
+def _is_wanted(service: Service) -> bool:
+    has_slots = bool(service.spec.replicas) or not service.spec.mode.is_counted
+    return service.is_sleeping or (has_slots and not (service.is_stopped or service.is_removing))
+
+
+def _follow_data(tx: Transaction, claim: _Claim, new_id: NewId) -> list[str]:
+    """Pin a slot to the node that ran it last, and describe the copies that it stops using."""
+    task, node = claim.build_task(), claim.node
+    _retain_anonymous_volumes(tx, claim, new_id)
+    if (requirements := RequirementsReader(tx).read(task)) is None:
+        return []
+    places = VolumeLocations(tx.all(Volume), loads_by_node({node.id: node}))
+    changed = places.take(requirements, node.id)
+    effects = [
+        f"{task.name} would use {name} on {node.name}, instead of the copy on {other.name}"
+        for name, locations in changed.items()
+        if (volume := tx.named(Volume, name))
+        for old in volume.locations
+        if old not in locations and old.node_id != node.id
+        if (other := tx.get(Node, old.node_id))
+    ]
+    write_locations(tx, changed, new_id)
+    return effects
+
+
+def _retain_anonymous_volumes(tx: Transaction, claim: _Claim, new_id: NewId) -> None:
+    task, service = claim.build_task(), claim.service
+    known = volumes_of_service(tx, service, tx.all(Volume))
+    targets = {volume.anonymous.target for volume in known if volume.anonymous}
+    place = VolumeLocation(
+        service_name=service.name, slot=task.slot, node_id=claim.node.id, engine=DOCKER
+    )
+    for target, name in task.volumes:
+        is_valid = is_engine_generated(name) or may_be_anonymous_volume_of(task, name)
+        if is_valid and target not in targets and tx.named(Volume, name) is None:
+            mount = AnonymousMount(target=target, services=(service.name,), slot=task.slot)
+            row = Volume(id=VolumeId(new_id()), name=name, locations=(place,), anonymous=mount)
+            tx.create(replace(row, stack=stack_name(tx, service), owner=service.owner))
+
+
+def _release_node(tx: Transaction, node: Node) -> None:
+    assert node.newer_state is not None, node.id
+    live = {held.id for held in node.newer_state.tasks if held.is_live}
+    for task in tx.tasks_of_node(node.id):
+        service = tx.get(Service, task.service_id)
+        is_outdated = service is not None and task.revision != service.task_revision
+        # During an update, a task that has exited would be restarted with its old revision.
+        if is_outdated and task.is_wanted and not task.run and task.id not in live:
+            tx.update(replace(task, desired_state=DesiredState.REMOVE))
+    # A volume that was waiting for deletion may have been deleted and created again.
+    position = node.newer_state.position
+    tx.update(replace(node, newer_state=None, discarded_position=position, removed_volumes=()))

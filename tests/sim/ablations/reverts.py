@@ -1,0 +1,57 @@
+"""Ablations of the safeguards against managers that were reverted to a snapshot."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.positions import StatePosition
+from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.census import Census
+from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
+from skep.manager.orchestration.services import ahead
+from skep.manager.workloads.stacks.core import dependencies
+from tests.sim.ablations.ablation import Ablation
+
+
+def _compare_only_versions(patch: pytest.MonkeyPatch) -> None:
+    def contains(self: Store, position: StatePosition) -> bool:
+        return position.version <= self.version
+
+    patch.setattr(Store, "contains", contains)
+
+
+def _serve_netproxies(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RevertGuard, "check_not_ahead", lambda *_: None)
+
+
+def _hold_nothing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ahead, "sync_holds", lambda *_: None)
+
+
+def _do_not_wait_for_nodes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Census, "awaits_nodes", lambda _: False)
+
+
+def _wait_for_dependencies(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(dependencies, "is_release_ahead", lambda *_: False)
+
+
+_REPLACED = ("has started a replacement",)
+
+REVERTS = {
+    "positions are compared by lineage": Ablation(
+        _compare_only_versions, "reverted", range(1), ("has changed the tasks",)
+    ),
+    "a node that is ahead keeps its endpoints": Ablation(
+        _serve_netproxies, "reverted", range(1), ("has withdrawn the endpoints",)
+    ),
+    "a node that is ahead holds its slots": Ablation(
+        _hold_nothing, "reverted-with-agent", range(1), _REPLACED
+    ),
+    "a leader waits for its nodes after a cold start": Ablation(
+        _do_not_wait_for_nodes, "reverted-with-agent", range(1), _REPLACED
+    ),
+    "a release that is ahead is applied at once": Ablation(
+        _wait_for_dependencies, "reverted", range(1), ("app on w1 would be changed",)
+    ),
+}
