@@ -16,7 +16,6 @@ from skep.domain.storage import (
     normalize_path,
     retained_targets,
     storage_of,
-    writable_storage_of,
 )
 
 _NAMES_LIMIT = 5
@@ -39,7 +38,7 @@ def describe_abandoned_data(
         return list(_describe_leftovers(new, own, nodes))
     lines = []
     mounted = [storage for storage in storage_of(new) if storage.name]
-    for storage in writable_storage_of(old):
+    for storage in storage_of(old):
         if storage.name and not storage.is_behind_volume:
             lines += _describe_change(new, storage, mounted, own, nodes)
     dropped = retained_targets(old, own) - retained_targets(new, own)
@@ -67,8 +66,8 @@ def _describe_change(
     if any(normalize_path(storage.mount.target) == target for storage in same):
         return
     rows = [volume for volume in volumes if old.may_be(volume.name)]
-    if old.kind is StorageKind.LOCAL and not rows:
-        return  # No task has used it.
+    if not rows and (old.kind is StorageKind.LOCAL or not old.is_writable):
+        return  # No task has written to it.
     names = ", ".join(sorted(row.name for row in rows)[:_NAMES_LIMIT]) or old.name
     place = names if old.kind is StorageKind.BIND else f"volume {names}"
     source = old.mount.source
