@@ -154,7 +154,9 @@ def test_remedies_for_an_anonymous_volume_keep_the_data(site: Site) -> None:
     site.deployed("two", f"{named}\nvolumes: {{{volume}: {{external: true}}}}")
     [task] = site.cluster.running("two_db")
     assert site.inside(str(task["id"]), "cat /data/file") == "kept\n"
-    site.remove("two")
+    site.skep("stack", "rm", "two")
+    site.skep("volume", "rm", "--force", volume)
+    assert not site.engine_volumes()
 
 
 def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) -> None:
