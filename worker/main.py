@@ -225,7 +225,10 @@ async def _run(
 
     volumes = VolumeOperations(env, engines.storage, engines.docker, launcher, images.streams)
     removals = VolumeRemovals(
-        env, volumes.remove, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)
+        env,
+        lambda volume: agent.jobs.remove(volumes.remove, volume),
+        lambda: agent.view.core,
+        lambda deleted: agent.report_volume(deleted),
     )
     usages = _usages(engines)
     reclaimer = _create_reclaimer(env, config, engines, images, lambda: agent.view.core)

@@ -134,15 +134,20 @@ def has_identity(spec: ServiceSpec, storage: Storage) -> bool:
         return False
     if storage.kind is StorageKind.BIND:
         return storage.is_writable and storage.name != "/"
-    return not {"type", "device"} & dict(storage.mount.driver_options).keys()
+    return is_directory_volume(storage.mount)
+
+
+def is_directory_volume(mount: Mount) -> bool:
+    """Return whether a volume keeps its files in a directory of its node's engine."""
+    has_device = bool({"type", "device"} & dict(mount.driver_options).keys())
+    return mount.driver in ("", LOCAL) and not has_device
 
 
 def list_copies(spec: ServiceSpec, task: Task, stack: str, node: Node) -> dict[str, bool]:
     """Return the copies that the leader must record before a task starts on a node.
 
     Each volume name or host path maps to whether the task writes to it. Nodes and the leader both
-    use this function, because a task waits until its assignment lists all of these copies. A
-    one-off run does not wait, as its service may be exempt.
+    use this function, because a task waits until its assignment lists all of these copies.
     """
     if task.role is TaskRole.TRIAL:
         return {}

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from skep.domain.base import Struct, TaskId
-from skep.domain.messages.paths import PathRequest, PathResponse
-from skep.domain.rows.copies import LocalCopy
 from skep.domain.spec.service import ENGINES, PROCESS
-from skep.errors import Retryable
 from skep.runtime.env import Env
+from skep.worker.adapters.copies import DiskCopies
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
 from skep.worker.engine.dependencies import Dependencies
@@ -24,15 +21,14 @@ from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.proc import read_boot_id
 from skep.worker.engine.protocol import Engine
+from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.adapters.storage import Storage
+from skep.worker.storage.core.copies import CopyStore
 from skep.worker.storage.core.driver import DriverPlaces
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
     from skep.worker.images.adapters.node import NodeImages
-
-# The leader waits 2.5 s for a response.
-_VOLUMES_DEADLINE_S = 2.0
 
 
 class EngineSettings(Struct, frozen=True, kw_only=True):
@@ -74,7 +70,6 @@ class Engines:
             settings.process_user, self.storage, settings.launcher, bool(settings.docker)
         )
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
-        self._clock, self._host_paths = env.clock, _create_host_paths(env, settings)
         self.docker: DockerEngine | None = None
         if settings.docker:
             self.docker = _create_docker_engine(env, settings, network, dependencies, self.storage)
@@ -89,22 +84,16 @@ class Engines:
             resolver,
             network,
             check_volumes=check,
-            probe_paths=self._probe,
+            probe_paths=_create_host_paths(env, settings).probe,
+            copies=self._create_copy_stores(env),
         )
 
-    async def _probe(self, request: PathRequest) -> PathResponse:
-        statuses = await self._host_paths.probe(request.paths)
-        found: list[LocalCopy] = []
-
-        async def find_volumes(docker: DockerEngine) -> None:
-            for name in request.volumes:
-                if await docker.has_volume(name):
-                    found.append(LocalCopy(name=name, engine=docker.name))
-
-        if self.docker is not None and request.volumes:
-            with contextlib.suppress(Retryable, TimeoutError):
-                await self._clock.within(_VOLUMES_DEADLINE_S, find_volumes(self.docker))
-        return PathResponse(request_id=request.request_id, statuses=statuses, volumes=tuple(found))
+    def _create_copy_stores(self, env: Env) -> dict[str, CopyStore]:
+        boot_id, directory = read_boot_id(), Path(self.storage.places.own, VOLUMES)
+        stores: dict[str, CopyStore] = {PROCESS: DiskCopies(env, directory, boot_id)}
+        if self.docker is not None:
+            stores[self.docker.name] = DiskCopies(env, self.docker.volumes, boot_id)
+        return stores
 
     async def _check_confined_program(self, task_id: TaskId) -> None:
         assert self.docker is not None

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import ClusterId, NodeId, TaskId
+from skep.domain.messages.paths import PathStatus
 from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.rows.nodes import NodeDescription, NodeRole
 from skep.errors import Retryable
@@ -20,6 +21,7 @@ from skep.runtime.env import Env, Timer
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.state_store import StateStore
+from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
     AgentEffect,
@@ -59,9 +61,10 @@ from skep.worker.requests.exec import (
     WorkOnTask,
     WorkOnVolume,
 )
-from skep.worker.requests.leader_requests import ProbePaths, ReadMetrics
+from skep.worker.requests.leader_requests import ReadMetrics
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
+from skep.worker.storage.core.copies import CopyStore
 
 log = logging.getLogger(__name__)
 
@@ -131,8 +134,10 @@ class AgentRuntime:
     """Runs the steps of backups and restores."""
     queues: ReadQueue | None = None
     check_volumes: CheckVolumes | None = None
-    probe_paths: ProbePaths | None = None
+    probe_paths: Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]] | None = None
     """Inspects host paths for the leader."""
+    copies: Mapping[str, CopyStore] = field(default_factory=dict)
+    """Finds the copies of volumes, for each engine that can have any."""
 
 
 @dataclass
@@ -159,6 +164,7 @@ class AgentParts:
     view: AgentView
     session: Mailbox[SessionMessage]
     lineage: Lineage
+    copies: CopyTracker
 
 
 class AgentActor(Actor[AgentMessage]):
@@ -201,7 +207,9 @@ class AgentActor(Actor[AgentMessage]):
             self._runtime.network.assignment_of = self._assignment_of
         engines = self._runtime.engines.values()
         existing = [task for engine in engines for task in await engine.existing()]
-        self._core = self._parts.view.core = AgentCore(self._store.state)
+        self._core = self._parts.view.core = AgentCore(
+            self._store.state, self._parts.copies.find_blocker
+        )
         self._execute(self._core.start(self._now(), existing))
         await self._register()
 
@@ -229,6 +237,7 @@ class AgentActor(Actor[AgentMessage]):
                 await self._register()
             case SessionOpened():
                 self._parts.lineage.confirm()
+                self._parts.copies.open_session()
                 self._step(message)
             case DuplicateRejected(was_node):
                 # An agent with a possibly copied state directory has not started any tasks. If it
@@ -295,7 +304,12 @@ class AgentActor(Actor[AgentMessage]):
         if task_id not in self._calls:
             runtime = self._runtime
             self._calls[task_id] = EngineCalls(
-                self.env, runtime.engines, runtime.network, self._facts, self._report
+                self.env,
+                runtime.engines,
+                runtime.network,
+                self._facts,
+                self._report,
+                self._parts.copies,
             )
         return self._calls[task_id]
 

@@ -7,8 +7,9 @@ from functools import partial
 
 from skep.domain.address import KnownManagers
 from skep.domain.base import TaskId, replace
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import SESSION_FORMAT, RegisterRequest, VolumeDeleted
-from skep.domain.rows.nodes import NodeDescription
+from skep.domain.rows.nodes import Node, NodeDescription
 from skep.domain.spec.storage import SHARED
 from skep.runtime.actor import Mailbox, Overflow
 from skep.runtime.env import Env
@@ -23,10 +24,12 @@ from skep.worker.agent.actor import (
     AgentView,
 )
 from skep.worker.agent.lineage import Lineage
+from skep.worker.copies.jobs import CheckedJobs
+from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import ProcessesKilled, TaskAbandoned, VolumesLost
 from skep.worker.core.held_tasks import list_held_tasks
-from skep.worker.core.session import DescriptionChanged, SessionCore, VolumeReported
+from skep.worker.core.session import CopiesReported, DescriptionChanged, SessionCore, VolumeReported
 from skep.worker.core.task import TaskMachine
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from skep.worker.requests.leader_requests import LeaderRequests
@@ -64,7 +67,21 @@ class Agent:
         # In a mesh, a new address does not suggest that the state was copied.
         address = config.description.address if config.description.mesh is None else ""
         self._lineage = Lineage(env, config.fingerprint, address)
-        parts = AgentParts(config, runtime, contact, self.view, self._session, self._lineage)
+        self._env, self._runtime = env, runtime
+        self._node = Node(
+            id=config.node_id, name=config.name, role=config.role, description=config.description
+        )
+        self.copies = CopyTracker(
+            env,
+            runtime.copies,
+            lambda: self._node,
+            lambda: self.view.core,
+            lambda report: self._session.send(CopiesReported(report)),
+        )
+        self.jobs = CheckedJobs(self.copies.inventories)
+        parts = AgentParts(
+            config, runtime, contact, self.view, self._session, self._lineage, self.copies
+        )
         self._request = RegisterRequest(
             format=SESSION_FORMAT,
             cluster_id=config.cluster_id,
@@ -76,19 +93,7 @@ class Agent:
         )
         self.logs = LogPublisher(env, config.cluster_id, config.node_id, runtime.engines)
         execs = ExecRunner(
-            env,
-            config.cluster_id,
-            config.node_id,
-            runtime.engines,
-            OperationHandlers(
-                runtime.install,
-                runtime.volumes,
-                runtime.tasks,
-                runtime.images,
-                runtime.check_volumes,
-                runtime.backups,
-                runtime.queues,
-            ),
+            env, config.cluster_id, config.node_id, runtime.engines, self._create_handlers()
         )
         session = SessionParts(
             config.node_id,
@@ -99,7 +104,7 @@ class Agent:
                 execs,
                 runtime.resolver,
                 runtime.on_directive,
-                runtime.probe_paths,
+                self._probe,
                 runtime.read_metrics,
             ),
             contact,
@@ -130,9 +135,38 @@ class Agent:
         tasks = list_held_tasks(core.tasks, core.orphans)
         return replace(request, position=core.position, tasks=tasks)
 
+    def _create_handlers(self) -> OperationHandlers:
+        runtime = self._runtime
+        return OperationHandlers(
+            runtime.install,
+            runtime.volumes and partial(self.jobs.start_volume_job, runtime.volumes),
+            runtime.tasks,
+            runtime.images,
+            runtime.check_volumes,
+            runtime.backups and partial(self.jobs.start_backup_job, runtime.backups),
+            runtime.queues,
+        )
+
+    async def _probe(self, request: PathRequest) -> PathResponse:
+        probe_paths = self._runtime.probe_paths
+        # Each has a deadline just short of the leader's.
+        probing = self._env.spawn("paths/volumes", self.copies.probe(request.volumes))
+        try:
+            statuses = () if probe_paths is None else await probe_paths(request.paths)
+            volumes, unavailable = await probing
+        finally:
+            probing.cancel()
+        return PathResponse(
+            request_id=request.request_id,
+            statuses=statuses,
+            volumes=volumes,
+            unavailable_engines=unavailable,
+        )
+
     def start(self) -> None:
         """Start the actors. Must be called on the event loop."""
         self.supervisor.start()
+        self.copies.start()
 
     async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` once the node's identity is confirmed.
@@ -150,6 +184,7 @@ class Agent:
     def update_description(self, description: NodeDescription) -> None:
         """Update the node description, which triggers re-registration."""
         self._request = replace(self._request, description=description)
+        self._node = replace(self._node, description=description)
         self._session.send(DescriptionChanged(description))
 
     def report_volume(self, deleted: VolumeDeleted) -> None:
@@ -174,4 +209,5 @@ class Agent:
 
     async def stop(self) -> None:
         """Stop the actors. Running tasks are not affected."""
+        self.copies.stop()
         await self.supervisor.stop()

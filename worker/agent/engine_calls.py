@@ -19,9 +19,11 @@ from typing import Any
 from skep.domain.messages.session import Assignment
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.copies.tracker import CopyBlocked, CopyTracker
 from skep.worker.core.calls import CHECK_CALLS, TERMINATING_CALLS
 from skep.worker.core.events import (
     Call,
+    CallBlocked,
     CallFailed,
     CallSucceeded,
     PrepareProgressed,
@@ -57,6 +59,7 @@ class EngineCalls:
     network: TaskNetwork | None
     facts: NodeFacts
     report: Report
+    copies: CopyTracker
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
     _probing: dict[Call, asyncio.Task[None]] = field(default_factory=dict)
@@ -100,6 +103,8 @@ class EngineCalls:
         event: TaskEvent
         try:
             event = CallSucceeded(task_id, call, await self._call(effect))
+        except CopyBlocked as error:
+            event = CallBlocked(task_id, call, str(error)[:ERROR_LIMIT])
         except (Rejected, Retryable, OSError) as error:
             is_retryable = not isinstance(error, Rejected)
             event = CallFailed(
@@ -123,11 +128,14 @@ class EngineCalls:
             return None
         match call:
             case Call.START:
+                await self.copies.before_start(assignment)
                 if self.network is not None:
                     await self.network.check_ports(assignment.spec)
                 return await engine.start(task_id)
             case Call.WAIT:
-                return await engine.wait(task_id)
+                exit_ = await engine.wait(task_id)
+                await self.copies.after_exit(task_id)
+                return exit_
             case Call.PROBE | Call.READY_PROBE | Call.LEADER_PROBE:
                 return await self._probe(engine, effect)
             case Call.PREPARE:
@@ -139,6 +147,7 @@ class EngineCalls:
                     await self.network.wait_until_idle(assignment.task)
             case Call.STOP:
                 await engine.stop(task_id, policy_of(assignment))
+                await self.copies.after_exit(task_id)
             case Call.REMOVE:
                 await engine.remove(task_id, *effect.retained_volumes)
         return None
@@ -154,17 +163,22 @@ class EngineCalls:
 
     async def _prepare(self, engine: Engine, effect: StartCall) -> Prepared | None:
         assignment = effect.assignment
+        await self.copies.before_prepare(assignment)
         if effect.is_repeated:
             await engine.remove(assignment.task.id, *effect.retained_volumes)
-        return await engine.prepare(
+        prepared = await engine.prepare(
             assignment, self.facts, lambda progress: self._report_progress(assignment, progress)
         )
+        await self.copies.after_prepare(assignment, prepared.volumes if prepared else ())
+        return prepared
 
     async def _run_hooks(self, engine: Engine, call: Call, assignment: Assignment) -> None:
         """Run the hooks for a lifecycle phase in order, and raise Rejected if one fails.
 
         The stop signal is sent on schedule regardless of the outcome.
         """
+        if call is Call.PRE_START:
+            await self.copies.before_start(assignment)
         limit = limit_s(call, assignment)
         deadline = self.env.now() + limit
         for number, hook in enumerate(hooks_at(call, assignment)):

@@ -9,7 +9,7 @@ before it is on disk. A task is removed only when the leader's assignment set no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from skep.domain.base import SECOND_NS, SessionId, TaskId, replace
@@ -73,10 +73,14 @@ class _Session:
 class AgentCore:
     """The agent's state machine.
 
-    Create it from the saved state, then call `start` to adopt existing tasks.
+    Create it from the saved state, then call `start` to adopt existing tasks. `storage_blocker`
+    returns why a task's storage keeps it from starting, or "".
     """
 
-    def __init__(self, state: AgentState) -> None:
+    def __init__(
+        self, state: AgentState, storage_blocker: Callable[[Assignment], str] = lambda _: ""
+    ) -> None:
+        self._storage_blocker = storage_blocker
         self.highest_term = state.term
         self.position = state.position
         self._resets_term = False
@@ -276,7 +280,7 @@ class AgentCore:
             is_led = self._session is not None and self._session.is_accepted
             return start_blocker(
                 new, self._tasks.values(), self._orphans.values(), has_leader=is_led
-            )
+            ) or self._storage_blocker(new.assignment)
 
         return TaskMachine(assignment, status, blocker_of)
 

@@ -79,6 +79,15 @@ class CallFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class CallBlocked:
+    """A call was not made, because the task's storage is not as expected. It is repeated later."""
+
+    task_id: TaskId
+    call: Call
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class PrepareProgressed:
     """Progress report from a PREPARE call."""
 
@@ -98,7 +107,7 @@ class CallDue:
     due: float
 
 
-TaskEvent = CallSucceeded | CallFailed | PrepareProgressed | CallDue
+TaskEvent = CallSucceeded | CallFailed | CallBlocked | PrepareProgressed | CallDue
 
 
 @dataclass(frozen=True, slots=True)

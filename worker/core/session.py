@@ -28,6 +28,7 @@ from skep.domain.messages.session import (
     VolumeDeleted,
     WorkerMessage,
 )
+from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.nodes import NodeDescription
 from skep.runtime.backoff import backoff_delay, next_delay
 from skep.runtime.env import Random
@@ -159,6 +160,13 @@ class VolumeReported:
     deleted: VolumeDeleted
 
 
+@dataclass(frozen=True, slots=True)
+class CopiesReported:
+    """The node's copies in one engine. Without a session, they are reported in the next one."""
+
+    report: CopyReport
+
+
 SessionEvent = (
     AgentStarted
     | Connected
@@ -170,6 +178,7 @@ SessionEvent = (
     | TimerFired
     | DescriptionChanged
     | VolumeReported
+    | CopiesReported
     | SessionCommand
 )
 
@@ -355,8 +364,12 @@ class SessionCore:
             case DescriptionChanged(description):
                 return self._update_description(now, description)
             case VolumeReported(deleted):
-                is_in_session = self.phase is Phase.IN_SESSION
-                return [Send(WorkerMessage(volume=deleted))] if is_in_session else []
+                return self._send_in_session(WorkerMessage(volume=deleted))
+            case CopiesReported(report):
+                return self._send_in_session(WorkerMessage(copies=report))
+
+    def _send_in_session(self, message: WorkerMessage) -> list[SessionEffect]:
+        return [Send(message)] if self.phase is Phase.IN_SESSION else []
 
     def _raise_term(self, term: int) -> None:
         highest_term = max(term, self._request.highest_term)

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import TaskId
-from skep.domain.rows.states import TaskState, order
 from skep.domain.storage import (
     forbids_overlap,
     has_writable_storage,
@@ -52,7 +51,7 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
     new_task = new.assignment.task
     for old in machines:
         task = old.assignment.task
-        if task.name != new_task.name or old is new or not _may_run(old):
+        if task.name != new_task.name or old is new or not old.may_run:
             continue
         is_same = (task.revision, task.run) == (new_task.revision, new_task.run)
         if old.should_stop or is_same:
@@ -77,7 +76,7 @@ def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
     if not has_writable_storage(spec, (task,)) or not forbids_overlap(spec, (task,)):
         return ""
     for old in machines:
-        if old.is_dropped and old is not new and _may_run(old):
+        if old.is_dropped and old is not new and old.may_run:
             is_same_volume = not set(task.volumes).isdisjoint(old.status.volumes)
             if is_same_volume or write_same_storage(spec, old.assignment.spec):
                 return old.assignment.task.name
@@ -88,7 +87,3 @@ def _orphan_of(new: TaskMachine, orphans: Iterable[ExistingTask]) -> TaskId | No
     name = new.assignment.task.name
     running = (task for task in orphans if task.state is ExistingState.RUNNING)
     return next((task.task_id for task in running if task.name == name), None)
-
-
-def _may_run(machine: TaskMachine) -> bool:
-    return not machine.is_finished and order(machine.status.state) >= order(TaskState.STARTING)

@@ -26,11 +26,12 @@ from skep.domain.rows.states import (
     desired_order,
     order,
 )
-from skep.worker.core import addresses, stopping
+from skep.worker.core import addresses, copies, stopping
 from skep.worker.core.calls import CHECK_CALLS, Calls
 from skep.worker.core.checks import TaskChecks
 from skep.worker.core.events import (
     Call,
+    CallBlocked,
     CallDue,
     CallFailed,
     CallSucceeded,
@@ -72,6 +73,8 @@ _TIMEOUTS_S: Mapping[Call, Callable[[Assignment], float]] = {
 HISTORY_LIMIT = 40
 # How often to recheck a task that is blocked from starting.
 BLOCKER_POLL_PERIOD_S = 0.2
+# How often to inspect the storage of a task that is waiting for it.
+STORAGE_POLL_PERIOD_S = 2.0
 
 
 class TaskMachine:
@@ -127,6 +130,11 @@ class TaskMachine:
         return self.status.state in TERMINAL
 
     @property
+    def may_run(self) -> bool:
+        """Whether the task may have a process."""
+        return not self.is_finished and order(self.status.state) >= order(TaskState.STARTING)
+
+    @property
     def should_stop(self) -> bool:
         """Whether the desired state is SHUTDOWN or later."""
         return desired_order(self.desired) >= desired_order(DesiredState.SHUTDOWN)
@@ -159,13 +167,10 @@ class TaskMachine:
                 self._succeeded(at, call)
             case CallFailed():
                 self._failed(at, event)
+            case CallBlocked(_, call, reason):
+                self._blocked(at, call, reason)
             case PrepareProgressed(_, progress):
-                # Do not overwrite the message of a task that is stopping or already prepared.
-                is_current = Call.PREPARE in self._calls.busy and self._stop is None
-                if is_current and self.status.state is TaskState.PREPARING:
-                    self._set_status(
-                        replace(self.status, reason=TaskReason.IN_PROGRESS, message=progress)
-                    )
+                self._progressed(progress)
             case CallDue(_, call, due):
                 self._handle_due(at, call, due)
             case CallSucceeded(_, Call.START, Started() as started):
@@ -184,11 +189,15 @@ class TaskMachine:
         return self._flush(at)
 
     def assign(self, at: EventTime, assignment: Assignment) -> list[TaskEffect]:
-        """Update the task's desired state, retained volumes, addresses and stop policy.
+        """Update the task's desired state, volumes, expected copies, addresses and stop policy.
 
         The changes also apply to a shutdown in progress. The rest of an assignment is immutable.
         """
         self.assignment = stopping.with_volumes_of(self.assignment, assignment)
+        previous, self.assignment = self.assignment, copies.merge(self.assignment, assignment)
+        if self.assignment is not previous and self.status.reason is TaskReason.BLOCKED:
+            for call in [call for call in _STOP_CAUSE_BY_CALL if call in self._calls.due]:
+                self._schedule(at, call, 0.0)
         self._has_new_addresses |= addresses.differ(self.assignment, assignment)
         self.assignment = addresses.with_addresses_of(self.assignment, assignment)
         self.is_released = not assignment.task.is_wanted
@@ -369,6 +378,18 @@ class TaskMachine:
                 self.is_forgotten = True
                 self._effects.append(ForgetTask(self.assignment.task.id))
 
+    def _progressed(self, progress: str) -> None:
+        # Do not overwrite the message of a task that is stopping or already prepared.
+        is_current = Call.PREPARE in self._calls.busy and self._stop is None
+        if is_current and self.status.state is TaskState.PREPARING:
+            self._set_status(replace(self.status, reason=TaskReason.IN_PROGRESS, message=progress))
+
+    def _blocked(self, at: EventTime, call: Call, reason: str) -> None:
+        self._calls.busy.discard(call)
+        if self._stop is None and not self.is_finished:
+            self._update_status(reason=TaskReason.BLOCKED, message=reason)
+            self._schedule(at, call, STORAGE_POLL_PERIOD_S)
+
     def _failed(self, at: EventTime, failure: CallFailed) -> None:
         call, reason, is_retryable = failure.call, failure.reason, failure.is_retryable
         self._calls.busy.discard(call)
@@ -407,6 +428,8 @@ class TaskMachine:
         if self._stop is not None:
             return
         self._program = started
+        if self.status.reason is TaskReason.BLOCKED:
+            self._update_status(reason=TaskReason.IN_PROGRESS, message="")
         if not self.status.is_healthy:
             # The previous agent was about to kill it. Waiting again could postpone that forever.
             self._kill_unhealthy(at, may_wait=False)

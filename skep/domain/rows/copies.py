@@ -44,8 +44,8 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
     directory: str = ""
     """Where a task that starts now would find the files."""
     live_directory: str = ""
-    """Where a task has been writing, if that is not `directory`. The files in `directory` are then
-    stale.
+    """Where the latest writes are, if the files in `directory` are stale. It is the same path if
+    that was mounted over or replaced under a task.
     """
     last_writer: CopyWriter | None = None
     backup_ids: tuple[str, ...] = ()
@@ -112,6 +112,10 @@ class ExpectedCopy(Struct, frozen=True, kw_only=True):
     name: str
     id: str = ""
     """Empty for an adopted copy. It must exist, and the node gives it an ID and reports that."""
+    accepted_directory: str = ""
+    """The stale directory of a diverged copy, if an administrator has chosen to continue with it.
+    The node reports the copy as diverged until a task starts there.
+    """
 
 
 class RetainedCopy(Struct, frozen=True, kw_only=True):

@@ -24,7 +24,6 @@ from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.databases import Kind, make_database
 from tests.sim.cluster.operator_services import with_release
-from tests.sim.cluster.volumes import Directory
 from tests.sim.environment.world import World
 from tests.sim.scenarios.returning_nodes import all_converged
 from tests.sim.scenarios.updates import start_cluster
@@ -168,7 +167,7 @@ class Databases:
         lifecycle.cut_power(self.home)
         spare = self.cluster.workers[-1]
         for name, directory in self.home.volumes.local.items():
-            spare.volumes.local[name] = Directory(spare.name, name, set(directory.generations))
+            spare.volumes.create_volume(name, directory.generations, engine=directory.engine)
         for view in await self.client.volumes.list():
             if view.volume.lost:
                 await self.client.volumes.renew(view.volume.name, node=spare.name)

@@ -53,6 +53,7 @@ from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
+from tests.sim.cluster.copies import SimCopyStore
 from tests.sim.cluster.engine import EngineHost, FakeEngine
 from tests.sim.cluster.holder import FakeSockets
 from tests.sim.cluster.overlay import FakeProber, Overlay
@@ -221,7 +222,10 @@ class Worker:
             self.volumes.delete(volume.name)
 
         removals = VolumeRemovals(
-            env, delete, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)
+            env,
+            lambda volume: agent.jobs.remove(delete, volume),
+            lambda: agent.view.core,
+            lambda deleted: agent.report_volume(deleted),
         )
 
         def on_directive(directive: NodeDirective) -> None:
@@ -241,6 +245,9 @@ class Worker:
                 volumes=self.work_on_volume,
                 backups=self.start_backup_job,
                 install=self.install,
+                copies={
+                    name: SimCopyStore(self.volumes, name, self.engines) for name in self.engines
+                },
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
             first_of(died),

@@ -7,7 +7,9 @@ do, independently of Skep's storage model.
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, field
+import itertools
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 
 from skep.domain.base import Pairs, TaskId, pairs
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE, describe_mounts
@@ -16,22 +18,31 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.domain.volumes import STORAGE_ATTRIBUTE
 from skep.worker.engine.docker.core.anonymous import anonymous_targets, name_volumes, with_volumes
+from skep.worker.storage.core.copies import Marker
 
 NETWORK_MOUNT = "/mnt/nfs"
 IMAGE_WITH_VOLUME = "postgres:17"
 """The only image that declares a `VOLUME`, at `DATA`."""
 DATA = "/data"
+DATA_ROOT = "/var/lib/docker"
 _MOUNT_TABLE = f"30 1 0:40 / {NETWORK_MOUNT} rw - nfs4 server:/export rw"
 
 
 @dataclass(eq=False)
 class Directory:
     """The files of a volume or host path. `machine` is empty for shared storage. `generations` has
-    one number for each write."""
+    one number for each write. `engine` is empty for the machine's Docker engine, or its only one.
+    """
 
     machine: str
     name: str
     generations: set[int] = field(default_factory=set)
+    engine: str = ""
+    foreign_user: str = ""
+    """A running container that mounts the volume, and that Skep has not started."""
+    marker: Marker | None = None
+    """What the agent has stored next to the directory."""
+    birth: int = 0
 
     def __str__(self) -> str:
         return f"{self.name} on {self.machine or 'shared storage'}"
@@ -50,7 +61,8 @@ class Mounted:
 class _Container:
     assignment: Assignment
     anonymous: Pairs
-    has_started: bool = False
+    mounts: list[Mounted] | None = None
+    """Set when the container starts. A process keeps its directories, whatever replaces them."""
 
 
 class MachineVolumes:
@@ -63,6 +75,10 @@ class MachineVolumes:
         self.machine = machine
         self.notes: Pairs = ()
         self.local: dict[str, Directory] = {}
+        self.data_root = DATA_ROOT
+        self._former_roots: dict[str, dict[str, Directory]] = {}
+        self._unmounted: dict[str, Directory] = {}
+        self._births = itertools.count(1)
         self._shared = shared
         self._has_network_mount = False
         self._containers: dict[TaskId, _Container] = {}
@@ -83,12 +99,13 @@ class MachineVolumes:
         generated = pairs((at, _generate_name(task.id, at)) for at in targets)
         anonymous = name_volumes(task, targets) if task.retains_volumes else generated
         existing = self._containers.get(task.id)
-        if existing is None or not existing.has_started:
+        if existing is None or existing.mounts is None:
             self._containers[task.id] = _Container(assignment, anonymous)
+            self.list_mounts(task.id)
 
     def start_container(self, task_id: TaskId) -> None:
-        """Record that a task's anonymous volumes may hold data from now on."""
-        self._containers[task_id].has_started = True
+        """Mount a task's directories."""
+        self._containers[task_id].mounts = self.list_mounts(task_id)
 
     def remove_container(self, task_id: TaskId, retained_volumes: tuple[str, ...]) -> None:
         """Remove a container and its engine-named volumes, unless they are retained or in use."""
@@ -111,23 +128,102 @@ class MachineVolumes:
     def list_mounts(self, task_id: TaskId) -> list[Mounted]:
         """Return the directories of a prepared task. Missing ones are created empty."""
         container = self._containers[task_id]
+        if container.mounts is not None:
+            return container.mounts
+        engine = container.assignment.spec.task.engine
         anonymous, slot = dict(container.anonymous), str(container.assignment.task.slot)
         mounted = []
         for mount in with_volumes(container.assignment.spec.task.run.mounts, container.anonymous):
             if mount.kind in (MountKind.VOLUME, MountKind.BIND) and mount.source:
                 name = mount.source.replace("{{.Task.Slot}}", slot)
                 source = "" if mount.target in anonymous else name
-                mounted.append(Mounted(source, mount, self._open(mount, name)))
+                mounted.append(Mounted(source, mount, self._open(mount, name, engine)))
         return mounted
 
-    def _open(self, mount: Mount, name: str) -> Directory:
+    def _open(self, mount: Mount, name: str, engine: str) -> Directory:
         if mount.kind is MountKind.BIND:
             is_shared = self._has_network_mount and name.startswith(f"{NETWORK_MOUNT}/")
         else:
             is_shared = mount.driver == SHARED or ("type", "nfs") in mount.driver_options
         if is_shared:
             return self._shared.setdefault(name, Directory("", name))
-        return self.local.setdefault(name, Directory(self.machine, name))
+        return self.local.setdefault(name, Directory(self.machine, name, engine=engine))
+
+    def locate(self, name: str, engine: str) -> str:
+        """Return the path at which an engine looks for a volume or host path."""
+        root = self.data_root if engine == DOCKER else "/var/lib/skep-agent"
+        return name if name.startswith("/") else f"{root}/volumes/{name}"
+
+    def find_at(self, name: str, engine: str, path: str) -> Directory | None:
+        """Return a volume's files at a path, which may be in a former data root."""
+        if path == self.locate(name, engine):
+            return self.local.get(name)
+        return self._former_roots.get(path.rpartition("/volumes/")[0], {}).get(name)
+
+    def stamp(self, directory: Directory) -> str:
+        """Return a value that no other directory of this machine has had, like its birth time."""
+        directory.birth = directory.birth or next(self._births)
+        return str(directory.birth)
+
+    # ----------------------------------------------------------------- events from outside Skep
+
+    def create_volume(
+        self, name: str, generations: Iterable[int] = (), *, engine: str = ""
+    ) -> Directory:
+        """Create a volume or host path with these writes, in place of any that has its name."""
+        self.local[name] = Directory(self.machine, name, set(generations), engine)
+        return self.local[name]
+
+    def recreate(self, name: str) -> Directory:
+        """Delete a volume or host path, and create an empty one with the same name."""
+        return self.create_volume(name, engine=self.local[name].engine)
+
+    def prune(self, running: Iterable[TaskId]) -> list[str]:
+        """Delete the Docker volumes that no running task mounts, and return their names."""
+        used = {mounted.directory.name for id_ in running for mounted in self.list_mounts(id_)}
+        unused = [
+            name
+            for name, directory in self._list_docker_volumes().items()
+            if name not in used and not directory.foreign_user
+        ]
+        for name in unused:
+            self.delete(name)
+        return unused
+
+    def unmount_disk(self) -> None:
+        """Hide all volumes, and leave an empty mount point at each host path."""
+        self._unmounted = dict(self.local)
+        self.local.clear()
+        for name in (name for name in self._unmounted if name.startswith("/")):
+            self.create_volume(name)
+
+    def remount_disk(self) -> None:
+        """Undo `unmount_disk`, which hides whatever has been created under the same names."""
+        self.local.update(self._unmounted)
+        self._unmounted = {}
+
+    def move_data_root(self, path: str = "/mnt/large/docker") -> None:
+        """Copy Docker's data root, and use the copy. Running tasks keep their directories."""
+        self._former_roots[path] = {
+            name: replace(directory, generations=set(directory.generations), birth=0)
+            for name, directory in self._list_docker_volumes().items()
+        }
+        self.use_data_root(path)
+
+    def use_data_root(self, path: str = DATA_ROOT) -> None:
+        """Point Docker at a data root without copying anything."""
+        current = self._former_roots[self.data_root] = self._list_docker_volumes()
+        for name in current:
+            del self.local[name]
+        self.data_root = path
+        self.local.update(self._former_roots.pop(path, {}))
+
+    def _list_docker_volumes(self) -> dict[str, Directory]:
+        return {
+            name: directory
+            for name, directory in self.local.items()
+            if directory.engine in ("", DOCKER) and not name.startswith("/")
+        }
 
 
 def _generate_name(task_id: TaskId, target: str) -> str:

@@ -33,7 +33,7 @@ from skep.domain.messages.session import (
     StatusesStored,
     WorkerMessage,
 )
-from skep.domain.rows.nodes import NodeDescription
+from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState, desired_order
 from skep.domain.spec.service import HealthCheck, Port, RunSpec, ServiceSpec, TaskSpec
@@ -42,6 +42,7 @@ from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.runtime.env import Env, Listener, Service, Stream, StreamHandler
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
+from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
@@ -479,6 +480,17 @@ class FakeLeader:
         if before is None or status.counter > before.counter:
             self.stored[task_id] = status
             self.seen.append(f"{task_id} {status.state.value}")
+
+
+def no_copies(env: Env) -> CopyTracker:
+    """Return the tracker of a node whose engines have no volumes."""
+    node = Node(
+        id=NodeId("n"),
+        name="n",
+        role=NodeRole.WORKER,
+        description=NodeDescription(hostname="n", address="n"),
+    )
+    return CopyTracker(env, {}, lambda: node, lambda: None, lambda _: None)
 
 
 def agent(

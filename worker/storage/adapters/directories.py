@@ -30,6 +30,8 @@ RESTORE_WORKSPACE = ".skep-restore"
 ENGINE_RETENTION = "skep-retained"
 """The directory in an engine's data root that holds the retained copies of its volumes."""
 
+MARKER = ".skep-copy"
+
 
 class DirectoryDriver:
     """A `StorageDriver` that stores each volume as a directory under `root`/volumes."""
@@ -76,6 +78,7 @@ class DirectoryDriver:
                 delete(Path(restore_workspace(path.name)), volumes)
                 os.rename(f"{volumes}/{path.name}", f"{volumes}/{removed}")
                 delete(Path(removed), volumes)
+                os.unlink(f"{volumes}/{marker_name(path.name)}")
         except OSError as error:
             raise Retryable(f"volume {volume.name}: {path}: {error.strerror}") from error
 
@@ -115,6 +118,11 @@ def delete_files(volume: Path, keep_directory: bool = False) -> None:
             delete(volume / name)
         if not (keep_directory or os.listdir(volume) or os.path.ismount(volume)):
             volume.rmdir()
+
+
+def marker_name(name: str) -> str:
+    """Return the name of the sibling file that holds the identity of directory `name`."""
+    return f"{MARKER}-{name[:50]}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:32]}"
 
 
 def backup_state_directory(places: DriverPlaces, volume_name: str) -> Path:

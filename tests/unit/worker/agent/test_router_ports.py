@@ -15,7 +15,7 @@ from skep.worker.core.events import Call, CallFailed, CallSucceeded, StartCall, 
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import NodeFacts
 from tests.support.simulated import in_simulation
-from tests.unit.worker.fakes import FakeEngine, FakeMachine, assignment
+from tests.unit.worker.fakes import FakeEngine, FakeMachine, assignment, no_copies
 
 ADDRESS = "unix:/run/attach.sock"
 FACTS = NodeFacts(node_id="w1", hostname="w1")
@@ -41,7 +41,9 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
         machine = FakeMachine()
         engine = FakeEngine(machine, env)
         await engine.prepare(ROUTER, FACTS)
-        calls = EngineCalls(env, {PROCESS: engine}, TaskNetwork(env, ADDRESS), FACTS, report)
+        calls = EngineCalls(
+            env, {PROCESS: engine}, TaskNetwork(env, ADDRESS), FACTS, report, no_copies(env)
+        )
         for count in (1, 2):
             calls.start(StartCall(Call.START, ROUTER))
             while len(events) < count:

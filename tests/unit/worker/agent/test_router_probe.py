@@ -13,7 +13,7 @@ from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallSucceeded, StartCall, TaskEvent
 from tests.support.simulated import in_simulation
 from tests.unit.worker.agent.test_router_ports import FACTS, ROUTER
-from tests.unit.worker.fakes import FakeEngine, FakeMachine
+from tests.unit.worker.fakes import FakeEngine, FakeMachine, no_copies
 
 # Agents recognize this check by its value, so it must not change.
 CHECK = HealthCheck(
@@ -59,7 +59,9 @@ def test_command_runs_only_if_the_probe_cannot(can_probe: bool) -> None:
     async def body(env: Env) -> None:
         tests.clear()
         events.clear()
-        calls = EngineCalls(env, {PROCESS: Engine(FakeMachine(), env)}, None, FACTS, report)
+        calls = EngineCalls(
+            env, {PROCESS: Engine(FakeMachine(), env)}, None, FACTS, report, no_copies(env)
+        )
         calls.start(StartCall(Call.PROBE, ROUTER, health=CHECK))
         while not events:
             await env.clock.sleep(0.1)

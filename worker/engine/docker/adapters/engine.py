@@ -31,6 +31,7 @@ from skep.worker.engine.docker.adapters import cgroups, execution, probe, task_o
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.attach import ContainerAttachment
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
+from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
 from skep.worker.engine.docker.adapters.hooklog import open_merged_log
 from skep.worker.engine.docker.adapters.hooks import HookRunner
@@ -110,6 +111,7 @@ class DockerEngine:
             )
             self.cleaner = Cleaner(api, env, label, config.cleanup)
         self.images = Images(api, env, self.cleaner)
+        self.volumes = DockerVolumes(env, api)
         self.watch = ContainerWatcher(api, env, f"{NODE_LABEL}={node_id}")
         self._preflight = PreflightChecker(api, self._files, self._work)
         populator = Populator(api, self._work, config.filler)

@@ -1,0 +1,61 @@
+"""A simulated machine's directories, as the agent's `CopyStore` sees them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from skep.domain.spec.service import DOCKER
+from skep.domain.spec.storage import Mount
+from skep.domain.storage import is_engine_generated
+from skep.errors import Retryable
+from skep.worker.storage.core.copies import FoundCopy, Marker
+from tests.sim.cluster.volumes import Directory, MachineVolumes
+
+
+class SimCopyStore:
+    """The volumes of `engine`, which is one of the machine's `engines`."""
+
+    def __init__(self, volumes: MachineVolumes, engine: str, engines: Sequence[str]) -> None:
+        self._volumes = volumes
+        self._engine = engine
+        self._default_engine = DOCKER if DOCKER in engines else engines[0]
+
+    async def scan(self, names: Collection[str], *, is_complete: bool) -> Mapping[str, FoundCopy]:
+        found = {
+            name: FoundCopy(name=name, directory=name, fingerprint=None)
+            for name in names
+            if name.startswith("/")
+        }
+        for name, directory in self._volumes.local.items():
+            is_own = (directory.engine or self._default_engine) == self._engine
+            is_listed = name in names or (is_complete and not is_engine_generated(name))
+            if name in found or (is_own and is_listed and not name.startswith("/")):
+                found[name] = self._describe(directory, self._volumes.locate(name, self._engine))
+        return found
+
+    async def inspect(self, name: str, directory: str) -> FoundCopy:
+        files = self._volumes.find_at(name, self._engine, directory)
+        return FoundCopy(name=name) if files is None else self._describe(files, directory)
+
+    async def mark(self, found: FoundCopy, marker: Marker) -> None:
+        files = self._volumes.find_at(found.name, self._engine, found.directory)
+        if files is None or files.marker != found.marker:
+            raise Retryable(f"{found.directory} has changed")
+        files.marker = marker
+
+    async def create(self, mount: Mount) -> None:
+        new = Directory(self._volumes.machine, mount.source, engine=self._engine)
+        self._volumes.local.setdefault(mount.source, new)
+
+    def _describe(self, files: Directory, path: str) -> FoundCopy:
+        is_volume, fingerprint = not files.name.startswith("/"), self._volumes.stamp(files)
+        return FoundCopy(
+            name=files.name,
+            directory=path,
+            fingerprint=fingerprint,
+            parent=fingerprint if is_volume else "",
+            marker=files.marker,
+            can_mark=is_volume,
+            is_empty=not files.generations,
+            foreign_user=files.foreign_user,
+        )

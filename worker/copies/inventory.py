@@ -1,0 +1,210 @@
+"""The copies of one engine: what the node has last seen, and what it remembers about them.
+
+Every scan and every change holds `lock`, and updates `copies` before it releases the lock. A report
+is therefore never older than one that was sent before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+from collections.abc import Callable, Collection
+
+import msgspec
+
+from skep.domain.base import TaskId, decoder, encode, replace
+from skep.domain.rows.copies import LocalCopy
+from skep.errors import Retryable
+from skep.runtime.env import Env
+from skep.worker.storage.core import copies as rules
+from skep.worker.storage.core.copies import CopyStore, FoundCopy, KnownCopy, Marker
+
+log = logging.getLogger(__name__)
+
+_decode = decoder(KnownCopy)
+
+
+class Unreadable(Retryable):
+    """The file system of a copy failed or did not respond."""
+
+
+class Inventory:
+    """The copies of one engine. Hold `lock` while calling a coroutine method.
+
+    `running` returns the node's running tasks, and `on_change` is called when `copies` changes.
+    Methods raise Retryable or OSError if the engine or a disk fails.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        engine: str,
+        store: CopyStore,
+        running: Callable[[], Collection[TaskId]],
+        on_change: Callable[[str], None],
+    ) -> None:
+        self.engine = engine
+        self.store = store
+        self.lock = asyncio.Lock()
+        self.copies: dict[str, LocalCopy] = {}
+        self.is_complete = False
+        """Whether `copies` has all of the engine's copies."""
+        self.known: dict[str, KnownCopy] = {}
+        self._env = env
+        self._running = running
+        self._on_change = on_change
+        self._found: dict[str, FoundCopy] = {}
+        self._directory = f"copies/{engine}"
+        for entry in env.disk.list(self._directory):
+            try:
+                known = _decode(env.disk.read(f"{self._directory}/{entry}") or b"")
+            except (msgspec.DecodeError, OSError) as error:
+                log.warning("copy=%s/%s ignored=yes why=%s", engine, entry, error)
+                continue
+            if self._path(known.name).endswith(f"/{entry}"):
+                self.known[known.name] = known
+
+    async def scan(self, names: Collection[str], *, is_complete: bool = False) -> None:
+        """Update `copies` for these names, or for all copies."""
+        is_complete = is_complete or not self.is_complete
+        names = {*names, *self.known} if is_complete else set(names)
+        scanned = await self.store.scan(names, is_complete=is_complete)
+        for name in sorted({*names, *scanned, *(self.copies if is_complete else ())}):
+            found, previous = scanned.get(name), self._found.pop(name, None)
+            if found is not None and not is_complete and previous is not None:
+                found = replace(found, foreign_user=previous.foreign_user)
+            if found is not None:
+                self._found[name] = found
+            await self._follow_move(name)
+            self._update(name)
+        if is_complete and not self.is_complete:
+            # Nothing can be said about an unreadable copy that the agent has never seen.
+            self.is_complete = all(
+                name in self.copies for name, found in scanned.items() if found.is_unreadable
+            )
+            self._on_change(self.engine)
+
+    async def probe(self, names: Collection[str]) -> list[LocalCopy]:
+        """Return the current state of some volumes. This needs no lock, and changes nothing."""
+        scanned = await self.store.scan(names, is_complete=True)
+        copies = (self._describe(name, scanned[name]) for name in names if name in scanned)
+        return [copy for copy in copies if copy is not None]
+
+    def find(self, name: str) -> FoundCopy | None:
+        """Return the result of the last scan, or None if the directory did not exist."""
+        found = self._found.get(name)
+        if found is not None and found.is_unreadable:
+            raise Unreadable(f"cannot read {rules.describe_name(name)} in {found.directory}")
+        return None if found is None or found.fingerprint is None else found
+
+    def identify(self, name: str) -> Marker | None:
+        """Return the marker that applied to a copy in the last scan."""
+        return rules.identify(self._found.get(name), self.known.get(name))
+
+    async def claim(self, name: str) -> Marker | None:
+        """Give a copy an ID if it has none. Return its marker, or None if it does not exist."""
+        marker, found = self.identify(name), self.find(name)
+        return marker if found is None or marker is not None else await self.renew(found)
+
+    async def renew(self, found: FoundCopy) -> Marker:
+        """Give a directory a new ID, and no history."""
+        marker = rules.bind(Marker(id=self._env.ids.new_id()), found)
+        await self.write(found.name, marker, writers=())
+        log.info("copy=%s id=%s directory=%s", found.name, marker.id, found.directory)
+        return marker
+
+    async def write(
+        self, name: str, marker: Marker, *, writers: tuple[TaskId, ...] | None = None
+    ) -> None:
+        """Store a copy's marker, and remember its directory as the one with the latest writes."""
+        found, previous = self._found[name], self.known.get(name)
+        if found.can_mark and marker != found.marker:
+            await self.store.mark(found, marker)
+            self._found[name] = replace(found, marker=marker)
+        if writers is None:
+            writers = previous.writers if previous and previous.marker.id == marker.id else ()
+        known = KnownCopy(
+            engine=self.engine,
+            name=name,
+            directory=found.directory,
+            marker=marker,
+            is_marked=found.can_mark,
+            generation=marker.generation,
+            writers=writers,
+        )
+        await self._remember(known, is_required=not found.can_mark or bool(writers))
+
+    async def release(self, name: str, task_ids: Collection[TaskId]) -> None:
+        """Record that tasks have stopped writing, in the directory that they wrote to."""
+        known = self.known.get(name)
+        if known is None or set(task_ids).isdisjoint(known.writers):
+            return
+        generation, marker = known.generation + 1, known.marker
+        if known.is_marked:
+            with contextlib.suppress(Retryable, OSError):
+                found = await self.store.inspect(name, known.directory)
+                if found.marker is not None and found.fingerprint == marker.fingerprint:
+                    marker = replace(found.marker, generation=generation)
+                    await self.store.mark(found, marker)
+                    if (current := self._found.get(name)) and current.marker == found.marker:
+                        is_same = current.fingerprint == found.fingerprint
+                        self._found[name] = replace(current, marker=marker) if is_same else current
+        elif not ((copy := self.copies.get(name)) and copy.live_directory):
+            marker = replace(marker, generation=generation)
+        writers = tuple(task_id for task_id in known.writers if task_id not in task_ids)
+        known = replace(known, marker=marker, generation=generation, writers=writers)
+        await self._remember(known, is_required=False)
+
+    def forget(self, name: str) -> None:
+        """Forget a copy that Skep has deleted."""
+        if self.known.pop(name, None) is not None:
+            self._env.disk.remove(self._path(name))
+
+    async def _follow_move(self, name: str) -> None:
+        """Accept the new directory of a copy that was moved after its last writes."""
+        found, known = self._found.get(name), self.known.get(name)
+        if found is None or known is None or found.is_unreadable or found.fingerprint is None:
+            return
+        marker = rules.identify(found, known)
+        if marker is None or marker.is_replacing or marker.id != known.marker.id:
+            return
+        bound = rules.bind(marker, found)
+        is_moved = bound != marker or found.directory != known.directory
+        if is_moved and not rules.is_stale(found, marker, known):
+            with contextlib.suppress(Retryable, OSError):
+                await self.write(name, replace(bound, generation=known.generation))
+
+    async def _remember(self, known: KnownCopy, *, is_required: bool) -> None:
+        """Save a record. One that is not required is kept in memory if the disk is full."""
+        if known != self.known.get(known.name):
+            try:
+                await self._env.disk.replace(self._path(known.name), encode(known))
+            except (OSError, Retryable) as error:
+                if is_required:
+                    raise
+                log.warning("copy=%s saved=no why=%s", known.name, error)
+            self.known[known.name] = known
+        self._update(known.name)
+
+    def _describe(self, name: str, found: FoundCopy | None) -> LocalCopy | None:
+        known = self.known.get(name)
+        if found is None or not found.is_unreadable:
+            running = self._running() if known and known.writers else ()
+            return rules.describe(self.engine, found, known, running)
+        if name in self.copies or known is None:
+            return self.copies.get(name)
+        return LocalCopy(name=name, engine=self.engine, id=known.marker.id)
+
+    def _update(self, name: str) -> None:
+        copy = self._describe(name, self._found.get(name))
+        if copy != self.copies.get(name):
+            if copy is None:
+                del self.copies[name]
+            else:
+                self.copies[name] = copy
+            self._on_change(self.engine)
+
+    def _path(self, name: str) -> str:
+        return f"{self._directory}/{hashlib.sha256(name.encode()).hexdigest()[:32]}"

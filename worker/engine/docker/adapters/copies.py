@@ -1,0 +1,105 @@
+"""Lists and creates the engine's volumes for the node's copy tracker."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from skep.domain.spec.storage import LOCAL, Mount
+from skep.domain.storage import is_engine_generated
+from skep.errors import Retryable
+from skep.runtime.env import Env
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
+from skep.worker.engine.docker.core.mounts import as_mount, is_storage_volume
+from skep.worker.engine.docker.core.paths import ApiPath
+from skep.worker.engine.docker.core.records import NODE_LABEL
+from skep.worker.storage.core.copies import FoundCopy
+
+COPY_LABEL = "io.skep.copy"
+"""The ID of a volume that was created by an agent that may be unable to store a marker."""
+# Listing all volumes also queries every volume plugin.
+_INSPECTED_LIMIT = 4
+
+
+class DockerVolumes:
+    """Implements `skep.worker.adapters.copies.EngineVolumes`."""
+
+    def __init__(self, env: Env, api: DockerApi) -> None:
+        self._env = env
+        self._api = api
+
+    async def find(self, names: Collection[str], *, is_complete: bool) -> Sequence[FoundCopy]:
+        """Return the volumes among `names`, and all other named volumes if `is_complete`."""
+        try:
+            if not is_complete and len(names) <= _INSPECTED_LIMIT:
+                inspected = [await self._inspect(name) for name in names]
+                return [_describe(volume, {}) for volume in inspected if volume is not None]
+            listing = await self._api.get(ApiPath("volumes"))
+            if listing.get("Warnings"):
+                # A plugin has failed, and its volumes are omitted.
+                extra = set(names) - {volume["Name"] for volume in listing["Volumes"] or ()}
+                inspected = [await self._inspect(name) for name in extra]
+                listing["Volumes"] = [*(listing["Volumes"] or ()), *filter(None, inspected)]
+            volumes = [
+                volume
+                for volume in listing["Volumes"] or ()
+                if volume["Name"] in names or (is_complete and _is_named(volume))
+            ]
+            users = await self._find_foreign_users() if is_complete and volumes else {}
+        except ApiError as error:
+            raise Retryable(f"failed to list volumes: {error}") from error
+        return [_describe(volume, users) for volume in volumes]
+
+    async def create(self, mount: Mount) -> None:
+        """Create a volume if it does not exist. Raises Rejected or Retryable on failure."""
+        labels = dict(mount.labels)
+        if os.geteuid() != 0:
+            labels[COPY_LABEL] = self._env.ids.new_id()
+        body = {
+            "Name": mount.source,
+            "Driver": LOCAL,
+            "DriverOpts": dict(mount.driver_options),
+            "Labels": labels,
+        }
+        try:
+            await self._api.post(ApiPath("volumes", "create"), body)
+        except ApiError as error:
+            raise translate_error(error, f"failed to create volume {mount.source}") from error
+
+    async def _inspect(self, name: str) -> Any:
+        try:
+            return await self._api.get(ApiPath("volumes", name))
+        except ApiError as error:
+            if error.status != NOT_FOUND:
+                raise
+            return None
+
+    async def _find_foreign_users(self) -> dict[str, str]:
+        """Map volume names to a running container that mounts them and is not a task."""
+        return {
+            mount["Name"]: next(iter(container.get("Names") or ()), container["Id"]).lstrip("/")
+            for container in await self._api.get(ApiPath("containers", "json"))
+            if NODE_LABEL not in (container.get("Labels") or {})
+            for mount in container.get("Mounts") or ()
+            if isinstance(mount, dict) and mount.get("Name")
+        }
+
+
+def _is_named(volume: Mapping[str, Any]) -> bool:
+    return not (is_engine_generated(volume["Name"]) or is_storage_volume(as_mount(volume)))
+
+
+def _describe(volume: Mapping[str, Any], users: Mapping[str, str]) -> FoundCopy:
+    label_id = (volume.get("Labels") or {}).get(COPY_LABEL, "")
+    options = {name.lower() for name in volume.get("Options") or ()}
+    is_external = (volume.get("Driver") or LOCAL) != LOCAL or bool(options & {"type", "device"})
+    return FoundCopy(
+        name=volume["Name"],
+        directory="" if is_external else volume.get("Mountpoint") or "",
+        fingerprint=label_id,
+        label_id=label_id,
+        is_external=is_external,
+        foreign_user=users.get(volume["Name"], ""),
+    )

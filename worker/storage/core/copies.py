@@ -1,0 +1,206 @@
+"""Decides which copy a directory is, and whether it is stale.
+
+A volume's identity is in a *marker* next to its directory, so that it follows a copied data root
+but not a backup or a move. The marker is bound to the directory by its *fingerprint*. Bind mounts,
+and volumes that the agent cannot access, have their marker in the agent's state instead.
+
+The agent also remembers where each copy was last written, and counts the writers that have exited.
+A directory that was copied before the last writer exited has a marker with a lower count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Protocol
+
+from skep.domain.base import Struct, TaskId, replace
+from skep.domain.rows.copies import CopyWriter, ExpectedCopy, LocalCopy
+from skep.domain.spec.storage import Mount
+
+BACKUP_IDS_LIMIT = 16
+VOLATILE_PREFIX = "/tmp/"
+"""A reboot is expected to empty the paths with this prefix."""
+
+
+class ReplacedFiles(Struct, frozen=True, kw_only=True):
+    """What a marker said before an operation replaced the files, for a revert."""
+
+    operation_id: str
+    last_writer: CopyWriter | None = None
+    backup_ids: tuple[str, ...] = ()
+
+
+class Marker(Struct, frozen=True, kw_only=True):
+    """The identity and the history of a copy."""
+
+    id: str
+    fingerprint: str = ""
+    parent: str = ""
+    generation: int = 0
+    """Increases whenever a task or a job has finished writing."""
+    is_replacing: bool = False
+    """Whether a job may be replacing the directory, so that `fingerprint` does not apply."""
+    last_writer: CopyWriter | None = None
+    backup_ids: tuple[str, ...] = ()
+    replaced: ReplacedFiles | None = None
+
+
+class FoundCopy(Struct, frozen=True, kw_only=True):
+    """What is on the disk under the name of a volume, or at a host path."""
+
+    name: str
+    directory: str = ""
+    fingerprint: str | None = ""
+    """Changes if the directory is recreated or mounted over. None if it does not exist, and empty
+    if nothing is known about it.
+    """
+    parent: str = ""
+    """The fingerprint of the directory that holds the marker. For a volatile path, the boot ID."""
+    marker: Marker | None = None
+    can_mark: bool = False
+    """Whether the agent can store a marker next to the directory."""
+    label_id: str = ""
+    """The ID in the volume's labels, which an agent without root sets in place of a marker."""
+    is_external: bool = False
+    """Whether a plugin or a device holds the files, so that the volume is only a definition."""
+    is_empty: bool = False
+    foreign_user: str = ""
+    is_unreadable: bool = False
+    """Whether the file system failed or did not respond. Nothing else is known then."""
+
+
+class KnownCopy(Struct, frozen=True, kw_only=True):
+    """The agent's record of where a copy was last written."""
+
+    engine: str
+    name: str
+    directory: str
+    marker: Marker
+    is_marked: bool
+    """Whether the marker is also stored next to the directory."""
+    generation: int = 0
+    """The generation of the latest writes, even if they could not be recorded in the marker."""
+    writers: tuple[TaskId, ...] = ()
+    """The tasks that may be writing to `directory`."""
+
+
+class CopyStore(Protocol):
+    """The local volumes of one engine, and the host paths that its tasks mount.
+
+    Methods raise Retryable or OSError on failure, and return even if a file system hangs.
+    """
+
+    async def scan(self, names: Collection[str], *, is_complete: bool) -> Mapping[str, FoundCopy]:
+        """Return the host paths among `names`, and the volumes among them that exist.
+
+        A complete scan adds all other named volumes, and sets `foreign_user`.
+        """
+
+    async def inspect(self, name: str, directory: str) -> FoundCopy:
+        """Inspect a volume's current or former directory, even if the engine is not running."""
+
+    async def mark(self, found: FoundCopy, marker: Marker) -> None:
+        """Store a marker durably. Raises Retryable if it is no longer `found.marker`."""
+
+    async def create(self, mount: Mount) -> None:
+        """Create a missing volume, unless only the preparation of a task can do that."""
+
+
+def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
+    """Return the marker that applies to a directory, or None if Skep has not used it."""
+    if found is None:
+        return None
+    if found.can_mark:
+        marker = found.marker
+    elif found.label_id and (known is None or known.marker.id != found.label_id):
+        marker = Marker(id=found.label_id, fingerprint=found.label_id)
+    else:
+        marker = None if known is None or known.is_marked else known.marker
+    if marker is None or marker.is_replacing or _was_cleared_by_reboot(found, marker):
+        return marker
+    if found.fingerprint is None:
+        return None
+    # If the parent differs too, the directory was copied along with its marker.
+    is_copied = found.can_mark and marker.parent != found.parent
+    return marker if is_copied or marker.fingerprint == found.fingerprint else None
+
+
+def is_stale(found: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
+    """Return whether a directory was copied from `known.directory` before its last writes."""
+    if known is None or known.marker.id != marker.id or marker.is_replacing:
+        return False
+    if _was_cleared_by_reboot(found, marker):
+        return False
+    is_moved = found.fingerprint != known.marker.fingerprint or (
+        not found.can_mark and found.directory != known.directory
+    )
+    return is_moved and (bool(known.writers) or marker.generation < known.generation)
+
+
+def bind(marker: Marker, found: FoundCopy) -> Marker:
+    """Return a marker that applies only to the directory that was found."""
+    fingerprint = found.fingerprint or ""
+    return replace(marker, fingerprint=fingerprint, parent=found.parent, is_replacing=False)
+
+
+def describe(
+    engine: str, found: FoundCopy | None, known: KnownCopy | None, running: Collection[TaskId]
+) -> LocalCopy | None:
+    """Return what the node reports about a copy, or None if it does not have the copy.
+
+    `running` are the node's running tasks.
+    """
+    marker, live_directory = identify(found, known), ""
+    if known is not None and (marker is None or marker.id != known.marker.id):
+        if any(task_id in running for task_id in known.writers):
+            # The directory was hidden or removed, but the task's mount still refers to it.
+            marker, live_directory = known.marker, known.directory
+            found = found or FoundCopy(name=known.name, directory=known.directory)
+        elif found and known.is_marked and not (found.can_mark or found.is_external):
+            return None  # The engine still lists a volume on a disk that has been unmounted.
+    elif found and marker and known and is_stale(found, marker, known):
+        live_directory = known.directory
+    if found is None or (marker is None and found.fingerprint is None):
+        return None
+    return LocalCopy(
+        name=found.name,
+        engine=engine,
+        id=marker.id if marker else "",
+        is_empty=found.is_empty and not live_directory,
+        foreign_user=found.foreign_user,
+        directory=found.directory,
+        live_directory=live_directory,
+        last_writer=marker.last_writer if marker else None,
+        backup_ids=marker.backup_ids if marker else (),
+    )
+
+
+def find_mismatch(
+    expected: ExpectedCopy, copy: LocalCopy | None, *, allows_stale: bool = False
+) -> str:
+    """Return why the copy on the node is not the expected one, or "" if it is."""
+    subject = describe_name(expected.name)
+    if copy is None:
+        return f"{subject} is missing on this node"
+    if expected.id and copy.id != expected.id:
+        return f"{subject} has been replaced on this node, or its disk is not mounted"
+    is_accepted = (
+        bool(expected.accepted_directory) and expected.accepted_directory == copy.directory
+    )
+    if not copy.live_directory or allows_stale or is_accepted:
+        return ""
+    if copy.live_directory == copy.directory:
+        return f"{subject} is stale: {copy.directory} was replaced while a task was writing to it"
+    return (
+        f"{subject} is stale: the engine now uses {copy.directory}, but the latest writes are in "
+        f"{copy.live_directory}"
+    )
+
+
+def describe_name(name: str) -> str:
+    """Return how messages refer to a volume or a host path."""
+    return f"bind mount {name}" if name.startswith("/") else f"volume {name}"
+
+
+def _was_cleared_by_reboot(found: FoundCopy, marker: Marker) -> bool:
+    return found.name.startswith(VOLATILE_PREFIX) and marker.parent != found.parent
