@@ -377,7 +377,13 @@ class Volumes(ResourceClient):
         return await self._remove("RemoveVolume", volume.id)
 
     async def renew(
-        self, ref: str, *, node: str = "", empty: bool = False, accept_partial: bool = False
+        self,
+        ref: str,
+        *,
+        node: str = "",
+        empty: bool = False,
+        stop: bool = False,
+        accept_partial: bool = False,
     ) -> VolumeView:
         """Unblock tasks that are waiting for a lost or partially restored volume.
 
@@ -387,6 +393,8 @@ class Volumes(ResourceClient):
             ref: Name, ID, or unique ID prefix of the volume.
             node: Use the volume's existing files on this node instead.
             empty: With `node`, start with an empty volume on that node.
+            stop: If the volume's directory on `node` has changed, stop the tasks that write to the
+                former one. Without this, they continue in the new directory, once they have exited.
             accept_partial: Accept the files that an interrupted import or restore left behind.
 
         Returns:
@@ -403,6 +411,7 @@ class Volumes(ResourceClient):
             ref=ref,
             node=node,
             empty=empty,
+            stop=stop,
             accept_partial=accept_partial,
         )
         return await self._caller.call("RenewVolume", request, VolumeView)

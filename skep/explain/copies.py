@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from skep.domain.rows.copies import LossCause, RecordedCopy
 from skep.domain.rows.objects import LostVolume, Volume
 
@@ -34,12 +36,47 @@ def advise_lost(name: str, lost: LostVolume, *, has_service: bool = True) -> str
 
 def describe_diverged(volume: Volume, copy: RecordedCopy, node_name: str) -> str:
     """State where the live and the stale files of a diverged copy are."""
+    subject = f"{name_storage(volume.name)} on node {node_name}"
+    if copy.live_directory == copy.directory:
+        return (
+            f"the directory {copy.directory} of {subject} was removed, replaced or mounted over "
+            "while a task was writing to it"
+        )
     return (
-        f"the data of {name_storage(volume.name)} on node {node_name} is in "
-        f"{copy.live_directory}, but a new task would use a stale copy in {copy.directory}"
+        f"the data of {subject} is in {copy.live_directory}, but a new task would use a stale copy "
+        f"in {copy.directory}"
     )
 
 
-def advise_diverged(volume: Volume, copy: RecordedCopy, node_name: str) -> str:
-    """Explain how an administrator resolves a diverged copy."""
-    return f"to see the choices, run 'skep volume recover {volume.name} --node {node_name}'"
+def advise_diverged(name: str, node_name: str) -> str:
+    """Name the command that shows how to resolve a diverged copy."""
+    return f"to see how to continue, run 'skep volume recover {name} --node {node_name}'"
+
+
+def list_diverged_steps(
+    name: str, copy: RecordedCopy, node_name: str, *, is_stopped: bool = False
+) -> list[str]:
+    """Return the instructions for a diverged copy. The commands are the indented lines."""
+    stop, accept = (
+        f"    skep volume recover {shlex.quote(name)} {flag} --node {node_name}"
+        for flag in ("--stop", "--existing")
+    )
+    lines = []
+    if copy.live_directory == copy.directory:
+        if not is_stopped:
+            lines += [
+                "If you can put the original directory back, do so. Otherwise, save the data from",
+                "within the running task, with a dump or 'skep cp'. Then stop the tasks:",
+                stop,
+            ]
+        return [*lines, "Put the data back, or recover it with 'skep service recover'."]
+    if not is_stopped:
+        lines += ["Stop the tasks:", stop]
+    paths = shlex.join((f"{copy.live_directory}/", f"{copy.directory}/"))
+    return [
+        *lines,
+        f"Copy the live files as root on {node_name}. Without this, the latest writes are lost:",
+        f"    rsync -aHAX --checksum --delete --numeric-ids {paths}",
+        "Start the tasks in the new directory:",
+        accept,
+    ]

@@ -7,13 +7,17 @@ from unittest import mock
 
 import pytest
 
+from skep.domain.base import replace
+from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.nodes import Availability
 from skep.domain.spec.order import Dependency
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
 from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.resources.core.restarts import check_restarts
+from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.trace import test_moves
 from tests.trace.support.copies import copy, report
 from tests.trace.support.events import stage
@@ -101,6 +105,34 @@ def test_other_services_can_be_deployed(stage: Stage) -> None:
     as_request(stage, lambda stage: stage.deploy(shop(db(2), service("web", 2))))
     run(stage)
     assert serving(stage)["db.1"].id == task_id
+
+
+def decide(stage: Stage, *, stop: bool) -> None:
+    message = RenewVolumeRequest(request_id="r", ref="data", node="n1", stop=stop)
+    as_request(stage, lambda stage: stage.store.commit(lambda tx: renew_volume(tx, message)))
+
+
+def accepted_directory(stage: Stage) -> str:
+    [task] = (task for task in stage.tasks("db") if task.is_wanted)
+    [expected] = Dependencies(stage.store.tables).copies(task)
+    return expected.accepted_directory
+
+
+def test_the_new_directory_is_accepted_only_after_the_task_has_exited(stage: Stage) -> None:
+    diverge(stage)
+    for _ in range(2):
+        with pytest.raises(CallError, match="still using /old/data"):
+            decide(stage, stop=False)
+        decide(stage, stop=True)
+    for _ in range(4):
+        stage.work(lambda task, state: None if task.is_wanted else state)
+        stage.settle()
+    assert not accepted_directory(stage)
+    decide(stage, stop=False)
+    report(stage, DIVERGED)
+    assert accepted_directory(stage) == "/new/data"
+    report(stage, replace(DIVERGED, directory="/third/data"))
+    assert not accepted_directory(stage)
 
 
 def test_a_move_is_rejected(stage: Stage) -> None:

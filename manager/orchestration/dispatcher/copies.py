@@ -94,11 +94,17 @@ class CopyTracker:
 
     def _drop_deleted(self, node: Node, old: Node) -> None:
         """Drop the volumes that a node has deleted from its reports, which may still list them."""
-        deleted = {volume.name for volume in old.removed_volumes}
-        deleted -= {volume.name for volume in node.removed_volumes}
-        disks = self._disks.get(node.id, {}) if deleted else {}
+        done = [volume for volume in old.removed_volumes if volume not in node.removed_volumes]
+        pending = {volume.name for volume in node.removed_volumes}
+        disks = self._disks.get(node.id, {}) if done else {}
         for engine, disk in disks.items():
-            copies = {name: copy for name, copy in disk.copies.items() if name not in deleted}
+            copies = dict(disk.copies)
+            for removed in done:
+                # The node leaves any other copy alone, and so does not report it again.
+                copy, expected = copies.get(removed.name), removed.copy
+                is_deleted = copy and (expected is None or expected.id in ("", copy.id))
+                if is_deleted and removed.name not in pending and removed.engine in ("", engine):
+                    del copies[removed.name]
             disks[engine] = Disk(node.id, engine, copies)
 
     def write_due(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from skep.domain.base import NodeId, replace
-from skep.domain.rows.copies import CopyState, ExpectedCopy, RecordedCopy
+from skep.domain.rows.copies import CopyDecision, CopyState, ExpectedCopy, RecordedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState
@@ -29,7 +29,8 @@ def expect_copy(volume: Volume, node_id: NodeId | None, engine: str = "") -> Exp
     copy = find_copy(volume, node_id, engine)
     if copy is None or copy.state is CopyState.UNKNOWN:
         return None
-    return ExpectedCopy(name=volume.name, id=copy.id)
+    accepted = copy.directory if copy.decision is CopyDecision.ACCEPT else ""
+    return ExpectedCopy(name=volume.name, id=copy.id, accepted_directory=accepted)
 
 
 def find_copy(volume: Volume, node_id: NodeId | None, engine: str = "") -> RecordedCopy | None:

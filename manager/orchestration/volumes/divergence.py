@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.base import NodeId
-from skep.domain.rows.copies import CopyState, RecordedCopy
+from skep.domain.rows.copies import CopyDecision, RecordedCopy
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import TaskState, order
@@ -19,9 +19,9 @@ from skep.manager.orchestration.volumes.copies import list_task_copies
 
 
 def list_diverged(volume: Volume, node_id: NodeId | None = None) -> Iterator[RecordedCopy]:
-    """Yield a volume's diverged copies, optionally only on one node."""
+    """Yield a volume's diverged copies that await a decision, optionally only on one node."""
     for copy in volume.copies:
-        if copy.state is CopyState.DIVERGED and node_id in (None, copy.node_id):
+        if copy.is_undecided and node_id in (None, copy.node_id):
             yield copy
 
 
@@ -29,8 +29,8 @@ def diverged_reason(view: View, volume: Volume, node_id: NodeId | None = None) -
     """Explain why a volume's files must not be read or replaced on a node, or return ""."""
     for copy in list_diverged(volume, node_id):
         node = view.get(Node, copy.node_id)
-        subject = volume, copy, copy.node_id if node is None else node.name
-        return f"{describe_diverged(*subject)}; {advise_diverged(*subject)}"
+        name = copy.node_id if node is None else node.name
+        return f"{describe_diverged(volume, copy, name)}; {advise_diverged(volume.name, name)}"
     return ""
 
 
@@ -42,11 +42,12 @@ def why_must_keep(view: View, task: Task) -> str:
     node = view.get(Node, task.node_id or "")
     if node is None or node.state is NodeState.DOWN:
         return ""
-    for name in list_task_copies(view, task, node):
-        volume = view.named(Volume, name)
-        if volume is not None and (reason := diverged_reason(view, volume, node.id)):
-            return f"{task.name} must keep running: {reason}"
-    return ""
+    names = list_task_copies(view, task, node)
+    volumes = filter(None, (view.named(Volume, name) for name in names))
+    diverged = [(volume, copy) for volume in volumes for copy in list_diverged(volume, node.id)]
+    if not diverged or any(copy.decision is CopyDecision.STOP for _, copy in diverged):
+        return ""
+    return f"{task.name} must keep running: {diverged_reason(view, diverged[0][0], node.id)}"
 
 
 def why_must_stay_up(view: View, node_id: NodeId) -> str:

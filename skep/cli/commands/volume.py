@@ -7,14 +7,12 @@ from typing import Any
 
 from skep import client
 from skep.cli.cluster import deletion, session
-from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
     StorageEnableOptions,
     StorageStatusOptions,
     VolumeCreateOptions,
     VolumeInspectOptions,
     VolumeListOptions,
-    VolumeRecoverOptions,
     VolumeRemoveOptions,
 )
 from skep.cli.terminal import output
@@ -128,6 +126,8 @@ def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
         return f"being {volume.lock.activity}"
     nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
     states = [f"partly restored on {nodes}"] if nodes else []
+    diverged = (copy.node_id for copy in volume.copies if copy.is_undecided)
+    states += (f"directory changed on {names.get(node, node)}" for node in diverged)
     return ", ".join(states)
 
 
@@ -197,48 +197,6 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
             for description in await deletion.describe_volume_data(cluster, [view]):
                 deletion.confirm(f"Delete all data in volume {description}?")
         await deletion.remove_volume(cluster, view.volume, timeout_s)
-
-
-def recover(options: VolumeRecoverOptions) -> None:
-    """Resume using a lost or partly restored volume without a backup."""
-    if options.empty == options.existing:
-        raise Failure(
-            "specify either --empty (start without data) or --existing (keep the files on the "
-            "node); to use a backup, run 'skep service recover' or 'skep volume import'",
-            Exit.USAGE,
-        )
-
-    async def script(cluster: Cluster) -> None:
-        volume = (await cluster.volumes.get(options.name)).volume
-        if (
-            options.existing
-            and not options.node
-            and any(location.service_name for location in volume.lost)
-        ):
-            raise Failure(
-                f"--existing requires --node, to identify the node that has {volume.name}",
-                Exit.USAGE,
-            )
-        may_conflict = options.empty and options.node and volume.old_copies
-        if may_conflict and volume.old_copy_on((await cluster.nodes.get(options.node or "")).id):
-            raise Failure(
-                f"node {options.node} has an old copy of {volume.name}; use it with --existing, "
-                f"or delete it: skep volume rm {volume.name} --retained {options.node}",
-                Exit.REFUSED,
-            )
-        if options.existing and volume.lost and not volume.is_bind:
-            # This fails if the node has no files for the volume.
-            await cluster.volumes.measure(volume.id, node=options.node or "")
-        accept_partial = options.existing and bool(volume.partly_restored_on)
-        view = await cluster.volumes.renew(
-            options.name,
-            node=options.node or "",
-            empty=options.empty,
-            accept_partial=accept_partial,
-        )
-        note_lost(view)
-
-    session.run(options, script)
 
 
 def note_lost(view: VolumeView) -> None:

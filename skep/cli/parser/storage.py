@@ -256,6 +256,7 @@ class VolumeRecoverOptions(ClusterOptions):
     node: str | None
     empty: bool
     existing: bool
+    stop: bool
 
 
 def volume(volume: Subparsers) -> None:
@@ -313,8 +314,10 @@ def _add_archives(volume: Subparsers) -> None:
     export = command(volume, "export", "volume_archive.export", VolumeExportOptions, text, target)
     text = "replace a volume's data with a tar archive or an exported dump"
     import_ = command(volume, "import", "volume_archive.import_", VolumeImportOptions, text, target)
-    text = "use a lost or partly restored volume again, without a backup"
-    recover = command(volume, "recover", "volume.recover", VolumeRecoverOptions, text, target)
+    text = "use a lost, moved or partly restored volume again, without a backup"
+    recover = command(
+        volume, "recover", "volume_recovery.recover", VolumeRecoverOptions, text, target
+    )
     for parser in (export, import_, recover):
         parser.argument("name", "VOLUME")
         parser.value("--node", "NODE", "node to use, if the volume exists on several nodes")
@@ -326,6 +329,7 @@ def _add_archives(volume: Subparsers) -> None:
     export.switch("--overwrite", "overwrite FILE if it exists")
     recover.switch("--empty", "replace a lost volume with an empty one")
     recover.switch("--existing", "keep the existing files, on --node or in shared storage")
+    recover.switch("--stop", "stop the tasks that write to the volume's former directory")
 
 
 class StorageEnableOptions(ClusterOptions):

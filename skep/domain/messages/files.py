@@ -150,7 +150,7 @@ class RemoveRetainedCopyRequest(Struct, frozen=True, kw_only=True):
 
 
 class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
-    """Unblocks service slots that are waiting for a lost volume."""
+    """Unblocks service slots that are waiting for a lost or diverged volume."""
 
     request_id: str
     ref: str
@@ -160,6 +160,8 @@ class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
     """
     empty: bool = False
     """With `node`, start with an empty volume on that node instead of using its files."""
+    stop: bool = False
+    """Stop the tasks that use the diverged copy on `node`. Otherwise, its new directory is used."""
     accept_partial: bool = False
     """Accept the partial data left by an interrupted restore."""
 

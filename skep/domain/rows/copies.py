@@ -75,6 +75,16 @@ class CopyState(enum.Enum):
     """The node has files under the volume's name that no slot has been assigned to."""
 
 
+class CopyDecision(enum.Enum):
+    """What an administrator has decided about a diverged copy."""
+
+    NONE = "none"
+    STOP = "stop"
+    """Its tasks may stop, so that the live files can be copied. No task starts yet."""
+    ACCEPT = "accept"
+    """Tasks may start with the files that are in the new directory."""
+
+
 class LossCause(enum.Enum):
     """Why a slot has lost its copy."""
 
@@ -100,6 +110,12 @@ class RecordedCopy(Struct, frozen=True, kw_only=True):
     """For a diverged copy, `LocalCopy.directory`."""
     live_directory: str = ""
     """For a diverged copy, `LocalCopy.live_directory`."""
+    decision: CopyDecision = CopyDecision.NONE
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the copy has diverged, and its new directory has not been accepted."""
+        return self.state is CopyState.DIVERGED and self.decision is not CopyDecision.ACCEPT
 
 
 class ExpectedCopy(Struct, frozen=True, kw_only=True):

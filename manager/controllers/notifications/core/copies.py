@@ -38,7 +38,7 @@ def observe_copies(view: View) -> Iterator[Condition]:
                 details = [
                     _as_sentence(copies.describe_diverged(volume, copy, node.name)),
                     "Restarts, file backups and moves are rejected until an administrator decides.",
-                    _as_sentence(copies.advise_diverged(volume, copy, node.name)),
+                    _as_sentence(copies.advise_diverged(volume.name, node.name)),
                 ]
                 title = f"The directory of {subject} has changed on node {node.name}"
                 key = f"diverged/{volume.id}/{node.id}"

@@ -8,7 +8,7 @@ from skep.domain.messages.restores import RecoverServiceRequest, RecoveryChoice,
 from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User
 from skep.explain.copies import describe_lost
@@ -30,6 +30,7 @@ from skep.manager.operations.restores.core.selection import (
     why_unusable,
 )
 from skep.manager.orchestration.volumes.copies import find_copy
+from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core import lost_files
 from skep.manager.workloads.resources.core.find import find
@@ -151,8 +152,11 @@ def _find_service_groups(
         volumes = (copy.volume for group in groups[:1] for copy in group)
         permissions.check_rows(view, user, (service, *volumes))
     if not groups:
+        places = ((row, at) for row in view.all(Volume) for at in row.locations)
+        own = ((row, at.node_id) for row, at in places if at.service_name == service.name)
         raise failed_precondition(
-            f"service {service.name} has no data that is lost or on a node that is down; to "
+            next(filter(None, (diverged_reason(view, *place) for place in own)), "")
+            or f"service {service.name} has no data that is lost or on a node that is down; to "
             "replace its current data, use 'skep backup restore'"
         )
     return service, groups

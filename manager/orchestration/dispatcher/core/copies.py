@@ -196,12 +196,11 @@ def _describe(view: View, node: Node, disk: Disk, volume: Volume) -> RecordedCop
         new = replace(new, is_adopted=record is not None and (record.is_adopted or is_unknown))
         if not found.live_directory:
             return new
-        return replace(
-            new,
-            state=CopyState.DIVERGED,
-            directory=found.directory,
-            live_directory=found.live_directory,
-        )
+        directories = {"directory": found.directory, "live_directory": found.live_directory}
+        new = replace(new, state=CopyState.DIVERGED, **directories)
+        # A decision applies only to the directories for which it was made.
+        is_same = record is not None and replace(new, decision=record.decision) == record
+        return record if is_same else new
     if volume.lock is not None:
         # An operation may be writing these files.
         return record

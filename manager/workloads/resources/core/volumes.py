@@ -31,13 +31,14 @@ from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engin
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 from skep.manager.orchestration.volumes.copies import expect_copy
+from skep.manager.orchestration.volumes.divergence import list_diverged
 from skep.manager.orchestration.volumes.restores import (
     incomplete_reason,
     locked_reason,
     release,
     unusable_reason,
 )
-from skep.manager.workloads.resources.core import lost_files
+from skep.manager.workloads.resources.core import divergence, lost_files
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT, find_removal_blocker
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import is_lost_entirely, resolve_loss
@@ -336,6 +337,10 @@ def renew_volume(
     """
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
+    # A lock does not prevent the decision, because its operation may be waiting for it.
+    is_diverged = any(list_diverged(row, node.id if node else None))
+    if request.stop or (is_diverged and (node or not row.lost)):
+        return next(iter(volume_views(tx, [divergence.decide(tx, row, node, request)])))
     if reason := locked_reason(row):
         raise failed_precondition(reason)
     if request.accept_partial and row.partly_restored_on:

@@ -1,0 +1,71 @@
+"""Records an administrator's decision about a diverged copy of a volume.
+
+There are two steps, so that the live files can be copied in between: stop the tasks, and then
+accept the directory that the engine now uses. The node starts no task until the second step.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.rows.copies import CopyDecision, RecordedCopy
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.states import DesiredState, TaskState, order
+from skep.errors import CallError, Code
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.volumes.copies import list_task_copies
+from skep.manager.orchestration.volumes.divergence import diverged_reason, list_diverged
+from skep.manager.workloads.resources.core.find import find
+
+
+def decide(
+    tx: Transaction, volume: Volume, node: Node | None, request: RenewVolumeRequest
+) -> Volume:
+    """Stop the tasks on a node's diverged copy, or accept its new directory. Return the new row.
+
+    Raises:
+        CallError: There is no such copy, the caller is not an admin, or a task still uses the live
+            directory.
+    """
+    copy = next(list_diverged(volume, node.id), None) if node else None
+    if node is None or copy is None or request.empty:
+        reason = diverged_reason(tx, volume)
+        raise failed_precondition(
+            reason or f"{volume.name} has no copy whose directory has changed"
+        )
+    if is_limited(tx.caller):
+        raise CallError(
+            Code.PERMISSION_DENIED, f"only admins may decide which files of {volume.name} to use"
+        )
+    tasks = _list_started(tx, volume, node)
+    if request.stop:
+        for task in tasks:
+            if task.is_wanted:
+                tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+        return _record(tx, volume, copy, CopyDecision.STOP)
+    if tasks:
+        raise failed_precondition(
+            f"{tasks[0].name} is still using {copy.live_directory}; stop it first: skep volume "
+            f"recover {volume.name} --stop --node {node.name}"
+        )
+    return _record(tx, volume, copy, CopyDecision.ACCEPT)
+
+
+def _list_started(tx: Transaction, volume: Volume, node: Node) -> list[Task]:
+    """Return the tasks that may have a process with the volume on a node."""
+    return [
+        task
+        for task in tx.tasks_of_node(node.id)
+        if order(task.status.state) >= order(TaskState.STARTING)
+        and not task.is_terminal
+        and volume.name in list_task_copies(tx, task, node)
+    ]
+
+
+def _record(tx: Transaction, volume: Volume, copy: RecordedCopy, decision: CopyDecision) -> Volume:
+    copies = (replace(item, decision=decision) if item == copy else item for item in volume.copies)
+    tx.update(replace(volume, copies=tuple(copies)))
+    return find(tx, Volume, volume.id)
