@@ -91,6 +91,8 @@ SCENARIOS = {
     "reboots": "tests.sim.scenarios.reboots:reboots",
     "rebalance": "tests.sim.scenarios.rebalance:rebalance",
     "traffic-storm": "tests.sim.scenarios.traffic_storm:traffic_storm",
+    "late-disk": "tests.sim.scenarios.lost_copies:late_disk",
+    "moved-data-root": "tests.sim.scenarios.lost_copies:moved_data_root",
     "member-data": "tests.sim.scenarios.member_data:member_data",
     "falling-asleep": "tests.sim.scenarios.sleep:falling_asleep",
     "waking": "tests.sim.scenarios.sleep:waking",

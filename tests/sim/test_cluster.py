@@ -235,6 +235,13 @@ def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None
     jobs[job].result()
 
 
+@pytest.mark.parametrize(
+    "job", [*_jobs_for("late-disk", 0, 1), *_jobs_for("moved-data-root", 0)], ids=_name
+)
+def test_data_survives_changes_to_a_disk(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("claims", 0, 1, 8), ids=_name)
 def test_random_claims_neither_conflict_nor_deadlock(
     jobs: dict[Job, Future[Any]], job: Job

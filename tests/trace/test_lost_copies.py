@@ -9,6 +9,7 @@ import pytest
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
+from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.messages.paths import HostPathState
 from skep.domain.messages.restores import RecoverServiceRequest
@@ -29,7 +30,7 @@ from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.nodes.core.nodes import delete_node
 from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.resources.core.volumes import renew_volume
+from skep.manager.workloads.resources.core.volumes import remove_volume, renew_volume
 from tests.trace import test_moves
 from tests.trace.support.copies import copy, report, volume
 from tests.trace.support.events import stage
@@ -194,6 +195,18 @@ def test_a_move_expects_the_copy_on_its_target(stage: Stage) -> None:
     report(stage, copy("y"), node="n2")
     assert Dependencies(stage.store.tables).copies(task) == (ExpectedCopy(name="data", id="y"),)
     assert not volume(stage).lost
+
+
+def test_removing_a_lost_volume_deletes_no_other_files(stage: Stage) -> None:
+    stop_and_prune(stage)
+    stage.remove_stack()
+    run(stage, 4)
+    report(stage, copy("y"))
+    [condition] = observe_copies(stage.store.tables)
+    assert "'skep volume rm data'" in condition.describe()[-1]
+    stage.store.commit(lambda tx: remove_volume(tx, RemoveRequest(request_id="r", ref="data")))
+    assert not stage.node("n1").removed_volumes
+    assert not list(observe_copies(stage.store.tables))
 
 
 def test_a_loss_passes_to_the_removed_node(stage: Stage) -> None:

@@ -64,6 +64,7 @@ from tests.sim.ablations import (
     identity,
     jobs,
     kills,
+    lost_copies,
     member_data,
     moves,
     networks,
@@ -577,6 +578,7 @@ ABLATIONS = {
     **reboots.REBOOTS,
     **rebalance.REBALANCE,
     **restores.RESTORES,
+    **lost_copies.LOST_COPIES,
     **member_data.MEMBER_DATA,
     **stacks.STACKS,
 }
