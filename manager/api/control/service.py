@@ -232,7 +232,9 @@ class Control:
 
             # This can take seconds, so it must happen outside the transaction.
             pins, survey = await self._query_nodes(request, authorize) if is_probed else ({}, None)
-            inputs = {**generators, "survey": survey} if "survey" in hints else generators
+            inputs: Mapping[str, object] = (
+                {**generators, "survey": survey} if "survey" in hints else generators
+            )
             if "findings" in hints:
                 authorize()
                 findings = await probe_lost_files(self._env, self._store, self._leader, request)

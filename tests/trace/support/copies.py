@@ -31,6 +31,6 @@ def report(stage: Stage, *copies: LocalCopy, node: str = "n1", is_new: bool = Tr
 
 def volume(stage: Stage, name: str = "data") -> Volume:
     """Return a volume's row."""
-    row = stage.store.tables.named(Volume, name)
+    row: Volume | None = stage.store.tables.named(Volume, name)
     assert row is not None, name
     return row
