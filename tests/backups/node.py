@@ -133,8 +133,9 @@ class Node:
         return self.run(BackupAction.SAVE_FILES, **fields).snapshot_id
 
     def restore(self, snapshot_id: str, **fields: Any) -> None:
+        """Restore a snapshot. All jobs have the same operation ID, so nothing is retained."""
         for action in (BackupAction.STAGE, BackupAction.SWAP, BackupAction.COMMIT):
-            self.run(action, snapshot_id=snapshot_id, **fields)
+            self.run(action, snapshot_id=snapshot_id, retain=False, **fields)
 
 
 def describe_tree(root: Path) -> dict[str, tuple[object, ...]]:

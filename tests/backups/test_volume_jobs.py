@@ -147,7 +147,7 @@ def test_missing_or_redirected_volume_is_never_saved(node: Node, tmp_path: Path)
 def test_shared_and_mounted_volumes(node: Node, tmp_path: Path) -> None:
     node.shell("mkdir a; echo b >a/b; chown 70 .")
     image = str(tmp_path / "image")
-    subprocess.run(("mkfs.ext4", "-q", image, "16M"), check=True)
+    subprocess.run(("mkfs.ext4", "-q", image, "64M"), check=True)
     options = pairs({"type": "ext4", "o": "loop", "device": image})
     node.restore(node.save(), volume="disk", driver_options=options)
     (node.shared / "volumes").mkdir(parents=True)
@@ -159,14 +159,18 @@ def test_shared_and_mounted_volumes(node: Node, tmp_path: Path) -> None:
 
 
 def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
-    with mounted(node.volume.parent, "-t", "tmpfs", "-o", "size=3m", "skep-test"):
+    with mounted(node.volume.parent, "-t", "tmpfs", "-o", "size=24m", "skep-test"):
         node.volume.mkdir()
-        node.shell("head -c 2000000 /dev/urandom >file")
+        node.shell("head -c 7000000 /dev/urandom >file")
         before, snapshot_id = describe_tree(node.volume), node.save()
-        with pytest.raises(ResticError, match="out of space"):
+        with pytest.raises(Rejected, match=r"not enough space.* required.*--no-retain"):
             node.restore(snapshot_id)
         assert describe_tree(node.volume) == before
         assert os.listdir(node.volume.parent) == ["files"]
+        assert node.run(BackupAction.CHECK_SPACE, snapshot_id=snapshot_id).must_discard
+        node.shell("touch later")
+        node.restore(snapshot_id, discard_previous=True)
+        assert describe_tree(node.volume) == before
     pack = max(s3.directory.glob("*/data/*/*"), key=lambda path: path.stat().st_size)
     pack.write_bytes(bytes(8) + pack.read_bytes()[8:])
     with pytest.raises(ResticError, match="damaged"):
@@ -180,7 +184,7 @@ def test_each_step_survives_a_power_cut(node: Node, tmp_path: Path) -> None:
     node.shell("head -c 2000000 /dev/urandom >file")
     saved, snapshot_id = describe_tree(node.volume), node.save()
     image = str(tmp_path / "image")
-    subprocess.run(("mkfs.ext4", "-q", image, "16M"), check=True)
+    subprocess.run(("mkfs.ext4", "-q", image, "64M"), check=True)
     with mounted(node.volume.parent, image):
         (node.volume / "current").mkdir(parents=True)
         current = describe_tree(node.volume)

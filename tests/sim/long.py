@@ -97,6 +97,7 @@ SCENARIOS = {
     "falling-asleep": "tests.sim.scenarios.sleep:falling_asleep",
     "waking": "tests.sim.scenarios.sleep:waking",
     "restores": "tests.sim.scenarios.restores:restores",
+    "retention": "tests.sim.scenarios.retention:retention_period",
     "stranded-restore": "tests.sim.scenarios.restores:stranded_restore",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",

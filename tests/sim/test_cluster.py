@@ -192,6 +192,7 @@ STEPS = (
     "reverted",
     "reverted-with-agent",
     "false-report",
+    "retention",
     "stranded-restore",
     "stable-addresses",
     "stacks",

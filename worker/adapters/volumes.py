@@ -176,7 +176,7 @@ class VolumeOperations:
                 await self._work.in_thread(delete, retained)
             return
         directory = await docker.get_volume_directory(removed.name)
-        if directory and await self._work.in_thread(has_workspace, Path(directory)):
+        if bool(directory) and await self._work.in_thread(has_workspace, Path(directory)):
             # The engine would delete the workspace with the volume.
             await self._work.in_thread(delete_files, Path(directory), True)
         else:

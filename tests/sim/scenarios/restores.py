@@ -124,7 +124,7 @@ async def restores(world: World, *, is_stranded: bool = False) -> None:
     rng, cluster = world.rng("restores"), SimCluster(world)
     nodes = _Nodes(cluster)
     with errors_are_problems(world), mock.patch.object(jobs, "run_job", nodes.run_job):
-        client = await _deploy(cluster)
+        client = await deploy(cluster)
         (home,) = nodes.find_databases()
         rounds = (("dump", BackupAction.LOAD_DUMP), (rng.choice(("dump", "files")), None))
         for backup, nodes.failing in rounds:
@@ -173,7 +173,8 @@ async def _start_until_swapped(client: Cluster) -> Operation:
     raise AssertionError("the restore did not replace the files")
 
 
-async def _deploy(cluster: SimCluster) -> Cluster:
+async def deploy(cluster: SimCluster) -> Cluster:
+    """Start a cluster with a database that has the backups "dump" and "files"."""
     client = await start_cluster(cluster)
     mount = Mount(kind=MountKind.VOLUME, source=VOLUME, target="/data")
     run = RunSpec(command=("db",), stop_grace_ns=SECOND_NS, mounts=(mount,))

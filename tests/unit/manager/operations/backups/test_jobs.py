@@ -32,7 +32,7 @@ def run(outcome: BackupResult | Exception | None, node_id: str = "w1") -> Backup
         await harness.start()
 
         class SlowJobs(BackupJobs):
-            async def run(self, job: BackupJob) -> BackupResult:
+            async def run(self, job: BackupJob, archive: object = None) -> BackupResult:
                 await harness.worker.clock.sleep(300.0)
                 if isinstance(outcome, Exception):
                     raise outcome
