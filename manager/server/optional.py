@@ -27,6 +27,10 @@ _BACKUP_FILTERS: RowFilters = {
     BackupSettings: lambda settings: settings.policy,
     Service: lambda service: service.spec.backup and service.spec.backup.policy.schedule,
 }
+_RETENTION_FILTERS: RowFilters = {
+    Volume: lambda volume: volume.retained_copies,
+    BackupSettings: lambda settings: settings.restored_at_ns,
+}
 
 
 def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
@@ -46,7 +50,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
         defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
         defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
-        defer("retention", _create_reaper, {Volume: lambda volume: volume.retained_copies}),
+        defer("retention", _create_reaper, _RETENTION_FILTERS),
     ]
 
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Hashable
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Retryable
@@ -39,24 +39,25 @@ class RetainedCopyReaper(Reconciler):
         self._slots = asyncio.Semaphore(CHECKS_LIMIT)
         self._checks: dict[str, asyncio.Task[None]] = {}
         self._outdated: set[str] = set()
+        self._searched: set[tuple[str, NodeId]] = set()
         # For each volume, the monotonic time up to which the age of each copy has been stored.
         self._counted_at: dict[str, dict[str, float]] = {}
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """Return the IDs of the volumes that have retained copies."""
-        return tuple(row.id for row in self.store.tables.all(Volume) if row.retained_copies)
+        """Return the IDs of the volumes that have retained copies, or may have."""
+        return tuple(row.id for row in self.store.tables.all(Volume) if self._has_work(row))
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return a volume if its copies, or an operation that may change them, came or went."""
         row, old = change.row, change.old
         assert isinstance(row, Volume), row
         is_same = isinstance(old, Volume) and _summarize(old) == _summarize(row)
-        return () if is_same or not row.retained_copies else (row.id,)
+        return () if is_same or not self._has_work(row) else (row.id,)
 
     async def reconcile(self, key: Hashable) -> None:
         """Age a volume's copies, and have their nodes checked."""
         volume = self.store.tables.get(Volume, str(key))
-        if volume is None or not volume.retained_copies:
+        if volume is None or not self._has_work(volume):
             self._counted_at.pop(str(key), None)
             return
         self.requeue_after(key, MOUNT_POLL_S if volume.driver_options else POLL_S)
@@ -75,6 +76,13 @@ class RetainedCopyReaper(Reconciler):
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+
+    def _has_work(self, volume: Volume) -> bool:
+        return bool(volume.retained_copies or self._list_unsearched(volume))
+
+    def _list_unsearched(self, volume: Volume) -> list[retention.Store]:
+        stores = retention.list_unrecorded_stores(self.store.tables, volume)
+        return [store for store in stores if (volume.id, store.node_id) not in self._searched]
 
     async def _count_down(self, volume: Volume) -> None:
         now, elapsed_ns = self.env.now(), {}
@@ -99,7 +107,8 @@ class RetainedCopyReaper(Reconciler):
                 async with self._slots:
                     volume = self.store.tables.get(Volume, volume_id)
                     if volume is not None and volume.lock is None:
-                        for store in list(retention.list_stores(self.store.tables, volume)):
+                        stores = retention.list_stores(self.store.tables, volume)
+                        for store in (*stores, *self._list_unsearched(volume)):
                             await self._check_store(volume, store)
         finally:
             del self._checks[volume_id]
@@ -123,6 +132,7 @@ class RetainedCopyReaper(Reconciler):
             await self._update(
                 volume, lambda tx, row: retention.apply_listing(row, store, listing, tx.now_ns)
             )
+            self._searched.add((volume.id, store.node_id))
         except (CallError, Retryable, OutcomeUnknown) as error:
             log.info("volume=%s retained=unchecked why=%.500r", volume.name, str(error))
 
@@ -140,4 +150,4 @@ class RetainedCopyReaper(Reconciler):
 
 def _summarize(volume: Volume) -> object:
     copies = {(copy.node_id, copy.id, copy.is_deleting) for copy in volume.retained_copies}
-    return volume.lock is None, bool(volume.lost), copies
+    return volume.lock is None, volume.lost, volume.locations, copies

@@ -66,6 +66,11 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
         )
     elif volume.driver not in ("", LOCAL, SHARED):
         output.note(f"{volume.name}: its files remain in the storage of driver '{volume.driver}'")
+    if volume.driver_options and any(copy.id for copy in volume.retained_copies):
+        output.note(
+            f"{volume.name}: its retained copies remain with its files, in a directory whose name "
+            "starts with .skep-restore"
+        )
     print(removed.name, flush=True)
 
 

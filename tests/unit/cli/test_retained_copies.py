@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
+from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
@@ -108,3 +109,17 @@ def test_records_follow_the_disk(shell: Shell) -> None:
         assert not apply(missing, 1 + RETENTION_NS).retained_copies
     found = apply(volume, 0, known=None, unknown=7).retained_copies[1]
     assert found == replace(known, id="unknown", size_bytes=7)
+
+
+def test_nodes_are_searched_for_copies_after_a_cluster_restore(shell: Shell) -> None:
+    def list_nodes() -> list[str]:
+        stores: list[retention.Store] = []
+        shell.cluster.write(
+            lambda tx: stores.extend(retention.list_unrecorded_stores(tx, get_volume(shell)))
+        )
+        return [store.node_id for store in stores]
+
+    assert not list_nodes()
+    (settings,), volume = shell.cluster.all(BackupSettings), get_volume(shell)
+    shell.cluster.put(settings, restored_at_ns=volume.created_at_ns + 1)
+    assert set(list_nodes()) == {volume.locations[0].node_id}

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User
 from skep.explain.copies import describe_lost
+from skep.explain.text import format_time, short_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -180,8 +181,16 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
 
 
 def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
-    """Yield a note for each complete copy that a move or an earlier recovery has left behind."""
+    """Yield a note for the latest copy that was set aside, and for each complete old copy."""
     first = f"remove node {copy.node_name}, then " if copy.down_node_id else ""
+    for kept in () if copy.down_node_id else reversed(copy.volume.retained_copies):
+        if kept.id and kept.is_available and not kept.is_partial:
+            name = copy.volume.name
+            yield (
+                f"{name} has a retained copy from {format_time(kept.retained_at_ns)}; to bring it "
+                f"back: skep backup restore {name} --retained {short_id(kept.id)}"
+            )
+            break
     for old in copy.volume.old_copies:
         node = view.get(Node, old.node_id)
         if node is not None and node.name != copy.node_name and not old.is_partial:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import RetainedFiles, why_cannot_back_up
+from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, CopyState, RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
@@ -65,6 +66,22 @@ def list_stores(view: View, volume: Volume) -> Iterator[Store]:
         node = choose_holder(view, volume, copies[-1])
         if node is not None and not why_cannot_back_up(node, needs_restic=False):
             yield Store(node.id, copies[-1].engine, tuple(copies))
+
+
+def list_unrecorded_stores(view: View, volume: Volume) -> list[Store]:
+    """Return the places whose retained copies have lost their records in a cluster restore."""
+    settings = view.get(BackupSettings, SETTINGS_ID)
+    if settings is None or not settings.restored_at_ns or volume.is_bind:
+        return []
+    recorded = {copy.node_id for copy in volume.retained_copies}
+    places = {(at.node_id, at.engine) for at in volume.locations if at.node_id not in recorded}
+    return [
+        Store(node_id, engine, ())
+        for node_id, engine in sorted(places)
+        if volume.created_at_ns < settings.restored_at_ns
+        and (node := view.get(Node, node_id))
+        and not why_cannot_back_up(node, needs_restic=False)
+    ]
 
 
 def list_measured(store: Store) -> tuple[str, ...]:
