@@ -42,6 +42,10 @@ LEFT_OUT = {
     ("scale-to-zero.md", "*"): "tests/traffic/test_sleep.py deploys a stack that sleeps sooner",
     ("storage.md", "gluster *"): GLUSTER,
     ("restore.md", "skep backup *"): "requires backups: tests/backups/test_restore.py covers it",
+    (
+        "restore.md",
+        "skep volume *",
+    ): "requires a copy's ID: tests/backups/test_retained.py runs them",
     ("storage.md", "ss -K *"): GLUSTER,
     ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
