@@ -59,7 +59,11 @@ class DiskCopies:
             if is_complete:
                 names.update(await self._list_process_volumes(self._volumes))
             valid = filter(VOLUME_NAME.fullmatch, names)
-            listed += (FoundCopy(name=n, directory=str(self._volumes / n)) for n in valid)
+            # No engine vouches for these names, so a volume exists only if its directory does.
+            listed += (
+                FoundCopy(name=name, directory=str(self._volumes / name), fingerprint=None)
+                for name in valid
+            )
         elif names or is_complete:
             listed += await self._volumes.find(names, is_complete=is_complete)
         return await self._inspect_all(listed)
