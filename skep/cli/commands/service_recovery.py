@@ -11,7 +11,7 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.volume_restore import ServiceRecoverOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, matches_id
 from skep.domain.messages.restores import RecoveryChoice, RecoveryPlan
 from skep.explain.text import ago, format_time, pluralize, short_id
 
@@ -80,7 +80,7 @@ def _select(plan: RecoveryPlan, options: ServiceRecoverOptions) -> RecoveryChoic
         return plan.choices[-1] if options.empty else None
     at_ns = parse_at(options.at, time.time_ns())
     ids = {row.id for choice in plan.choices for row in choice.backups}
-    ids = {id_ for id_ in ids if id_.startswith(options.backup or "")}
+    ids = {id_ for id_ in ids if not options.backup or matches_id(options.backup, id_)}
     matches = [
         choice
         for choice in plan.choices
