@@ -19,6 +19,7 @@ from skep.domain.bundles import Entry
 from skep.runtime.beneath import open_beneath
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import BLOCK_BYTES, SpaceGuard
+from skep.worker.storage.adapters.markers import announce_successor
 
 # All are next to a volume's data directory, so tasks cannot reach them, and the engine deletes
 # them with the volume.
@@ -106,6 +107,7 @@ def seed(data: Path, entries: Sequence[Entry]) -> None:
                 owner = data.stat()
                 offset = owner.st_uid
                 _write_durably(staging, entries, (owner.st_uid, owner.st_gid))
+                announce_successor(data, staging)
                 staging.rename(data)
                 os.fsync(parent_fd)
         except OSError as error:
