@@ -33,6 +33,8 @@ T = TypeVar("T")
 START_S = 1_000.0
 # Each await in a finally block requires another close. No finally block in Skep has this many.
 CLOSE_ATTEMPTS = 20
+# Simulated time that canceled tasks get to finish when the world has ended.
+_SETTLE_S = 60.0
 # As in asyncio, rebuilding the heap pays off once most of its timers are canceled.
 HEAP_REBUILD_MINIMUM = 200
 
@@ -270,6 +272,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         # Errors in finally blocks are irrelevant after the world has ended.
         disabled = logging.root.manager.disable
         logging.disable(logging.CRITICAL)
+        for task in leftover:
+            if not task.done():
+                task.abandon()
         for owner in self.owners:
             for task in list(owner.tasks):
                 task.abandon()
@@ -279,7 +284,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
 
 async def _settle(tasks: list[SimulatedTask[Any]]) -> None:
-    await asyncio.gather(*tasks, return_exceptions=True)
+    # A task never finishes if it waits for a task of an owner that has been killed.
+    await asyncio.wait([asyncio.gather(*tasks, return_exceptions=True)], timeout=_SETTLE_S)
 
 
 def _describe(handle: asyncio.Handle) -> str:
