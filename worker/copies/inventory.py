@@ -77,6 +77,9 @@ class Inventory:
                 found = replace(found, foreign_user=previous.foreign_user)
             if found is not None:
                 self._found[name] = found
+            elif (known := self.known.get(name)) and not known.marker.fingerprint:
+                # Nothing would tell this copy from a new volume with its name.
+                self.forget(name)
             await self._follow_move(name)
             self._update(name)
         if is_complete and not self.is_complete:
@@ -120,11 +123,13 @@ class Inventory:
     ) -> None:
         """Store a copy's marker, and remember its directory as the one with the latest writes."""
         found, previous = self._found[name], self.known.get(name)
+        if previous is not None and previous.marker.id == marker.id:
+            # Any other directory is older from now on, even if a stale one has been accepted.
+            marker = replace(marker, generation=max(marker.generation, previous.generation))
+            writers = previous.writers if writers is None else writers
         if found.can_mark and marker != found.marker:
             await self.store.mark(found, marker)
             self._found[name] = replace(found, marker=marker)
-        if writers is None:
-            writers = previous.writers if previous and previous.marker.id == marker.id else ()
         known = KnownCopy(
             engine=self.engine,
             name=name,
@@ -132,7 +137,7 @@ class Inventory:
             marker=marker,
             is_marked=found.can_mark,
             generation=marker.generation,
-            writers=writers,
+            writers=writers or (),
         )
         await self._remember(known, is_required=not found.can_mark or bool(writers))
 
@@ -151,14 +156,14 @@ class Inventory:
                     if (current := self._found.get(name)) and current.marker == found.marker:
                         is_same = current.fingerprint == found.fingerprint
                         self._found[name] = replace(current, marker=marker) if is_same else current
-        elif not ((copy := self.copies.get(name)) and copy.live_directory):
+        elif (copy := self.copies.get(name)) and not copy.live_directory:
             marker = replace(marker, generation=generation)
         writers = tuple(task_id for task_id in known.writers if task_id not in task_ids)
         known = replace(known, marker=marker, generation=generation, writers=writers)
         await self._remember(known, is_required=False)
 
     def forget(self, name: str) -> None:
-        """Forget a copy that Skep has deleted."""
+        """Forget a copy that has been deleted."""
         if self.known.pop(name, None) is not None:
             self._env.disk.remove(self._path(name))
 
@@ -174,7 +179,7 @@ class Inventory:
         is_moved = bound != marker or found.directory != known.directory
         if is_moved and not rules.is_stale(found, marker, known):
             with contextlib.suppress(Retryable, OSError):
-                await self.write(name, replace(bound, generation=known.generation))
+                await self.write(name, bound)
 
     async def _remember(self, known: KnownCopy, *, is_required: bool) -> None:
         """Save a record. One that is not required is kept in memory if the disk is full."""

@@ -85,6 +85,7 @@ class _Job:
     mount: Mount
     engine: str
     expected: ExpectedCopy | None
+    is_confined: bool
     operation_id: str = ""
     restored_ids: tuple[str, ...] = ()
     """The snapshots that the copy holds once the job has succeeded."""
@@ -122,6 +123,7 @@ class CheckedJobs:
             _as_mount(job.volume, job),
             job.engine,
             job.copy,
+            job.is_confined,
             job.operation_id,
             tuple(dict.fromkeys(filter(None, restored))),
             has_result=job.action not in (BackupAction.EXPORT_DUMP, BackupAction.IMPORT_DUMP),
@@ -133,7 +135,7 @@ class CheckedJobs:
     ) -> Execution:
         """Start a job with `start`. Raises Rejected if the node does not have its copy."""
         access = _ACCESS[job.action if job.transfer is None else job.transfer.step]
-        checked = _Job(access, _as_mount(job.name, job), job.engine, job.copy)
+        checked = _Job(access, _as_mount(job.name, job), job.engine, job.copy, job.is_confined)
         return await self._start(checked, partial(start, job))
 
     async def remove(
@@ -198,8 +200,15 @@ async def _begin(inventory: Inventory, job: _Job) -> str:
     # A revert changes only a copy that its own operation has changed.
     expected = job.expected or (copy and ExpectedCopy(name=name))
     reason = expected and rules.find_mismatch(expected, copy, allows_stale=access is Access.DUMP)
-    if reason and access is not Access.REVERT:
+    if reason and access is Access.REVERT:
+        return ""
+    if reason:
         raise Rejected(reason)
+    is_unknown = job.expected is None and found and copy and not copy.id
+    if job.is_confined and found and is_unknown and not (found.is_empty or found.is_external):
+        raise Rejected(
+            f"volume {name} has files that Skep does not know, which only admins may use"
+        )
     is_created = copy is None and bool(job.engine) and access in (Access.STAGE, Access.REPLACE)
     if is_created:
         await inventory.store.create(job.mount)

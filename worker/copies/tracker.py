@@ -331,8 +331,6 @@ async def _add_writer(
         marker = replace(marker, last_writer=writer)
     others: tuple[TaskId, ...] = ()
     if known is not None and known.marker.id == marker.id:
-        # Any other directory is older from now on, even if a stale one has been accepted.
-        marker = replace(marker, generation=max(marker.generation, known.generation))
         others = tuple(task_id for task_id in known.writers if task_id != task.id)
     await inventory.write(name, rules.bind(marker, found), writers=(*others, task.id))
 

@@ -98,7 +98,7 @@ def _describe(volume: Mapping[str, Any], users: Mapping[str, str]) -> FoundCopy:
     return FoundCopy(
         name=volume["Name"],
         directory="" if is_external else volume.get("Mountpoint") or "",
-        fingerprint=label_id,
+        fingerprint=label_id or ("external" if is_external else ""),
         label_id=label_id,
         is_external=is_external,
         foreign_user=users.get(volume["Name"], ""),
