@@ -1,4 +1,4 @@
-"""Describes copies of volumes that a node no longer has, or has in two directories."""
+"""Describes copies of volumes that a node no longer has, has twice, or should not have."""
 
 from __future__ import annotations
 
@@ -80,3 +80,17 @@ def list_diverged_steps(
         "Start the tasks in the new directory:",
         accept,
     ]
+
+
+def describe_unknown(name: str, node_name: str) -> str:
+    """State that a node has files under a volume's name that are not the volume's data."""
+    return f"node {node_name} has an unknown copy of volume {name}"
+
+
+def advise_unknown(name: str, node_name: str) -> str:
+    """Explain how an administrator uses or deletes an unknown copy."""
+    return (
+        f"to use it, stop the services that use another copy and run 'skep volume recover {name} "
+        f"--existing --node {node_name}'; to delete it, run 'skep volume rm {name} --retained "
+        f"{node_name}'"
+    )

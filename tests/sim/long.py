@@ -93,6 +93,8 @@ SCENARIOS = {
     "traffic-storm": "tests.sim.scenarios.traffic_storm:traffic_storm",
     "late-disk": "tests.sim.scenarios.lost_copies:late_disk",
     "moved-data-root": "tests.sim.scenarios.lost_copies:moved_data_root",
+    "existing-volumes": "tests.sim.scenarios.existing_volumes:existing_volumes",
+    "unknown-copy": "tests.sim.scenarios.existing_volumes:unknown_copy",
     "member-data": "tests.sim.scenarios.member_data:member_data",
     "falling-asleep": "tests.sim.scenarios.sleep:falling_asleep",
     "waking": "tests.sim.scenarios.sleep:waking",

@@ -230,6 +230,13 @@ def test_disruption_budget_holds(jobs: dict[Job, Future[Any]], job: Job) -> None
 
 
 @pytest.mark.parametrize(
+    "job", [*_jobs_for("existing-volumes", 0), *_jobs_for("unknown-copy", 0)], ids=_name
+)
+def test_existing_volumes_are_adopted_or_left(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
+@pytest.mark.parametrize(
     "job", [*_jobs_for("member-data", 0), *_jobs_for("failed-members", 0)], ids=_name
 )
 def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None:

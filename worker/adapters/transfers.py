@@ -165,8 +165,8 @@ class VolumeTransfers:
         if await self._work.in_thread(has_files, (directory, ".")):
             if not transfer.overwrite:
                 raise Rejected(
-                    f"{directory} already contains files; remove them, or replace them with 'skep "
-                    "volume move --overwrite'"
+                    f"{directory} already contains files, which may be the data that the volume "
+                    "should have; wait until 'skep volume ls' lists the unknown copy, and try again"
                 )
             used_bytes = max(await self._read_size(directory), 1)
         needed_bytes = transfer.size_bytes - (used_bytes if transfer.no_retain else 0)

@@ -129,8 +129,8 @@ class CopyTracker:
                 if is_unexpected and found is None:
                     await inventory.store.create(mount)
                     await inventory.scan((name,))
-                elif is_unexpected and found and is_new and assignment.is_confined:
-                    _reject_unknown_files(found)
+                elif is_unexpected and found and is_new:
+                    await _take_over(inventory, found, assignment)
                 await inventory.claim(name)
 
     async def after_prepare(self, assignment: Assignment, anonymous: Pairs) -> None:
@@ -302,13 +302,22 @@ def _find_mismatch(inventory: Inventory, assignment: Assignment) -> str:
     return next(filter(None, reasons), "")
 
 
-def _reject_unknown_files(found: rules.FoundCopy) -> None:
+async def _take_over(inventory: Inventory, found: rules.FoundCopy, assignment: Assignment) -> None:
+    """Claim a volume that no deploy has seen, as on a new node, if that is safe."""
     # The engine applies its own rules to volumes with a device or a plugin.
-    if not (found.is_empty or found.is_external):
+    if found.is_empty or found.is_external:
+        return
+    if assignment.is_confined:
         raise Rejected(
             f"volume {found.name} already has files on this node that Skep does not know, which "
             "only admins may adopt; use a different volume name, or ask an admin"
         )
+    for copy in await inventory.probe((found.name,)):
+        if copy.foreign_user:
+            raise CopyBlocked(
+                f"volume {found.name} is in use by a container that Skep does not manage; stop it"
+            )
+    await inventory.write(found.name, replace(await inventory.renew(found), is_adopted=True))
 
 
 async def _add_writer(

@@ -12,7 +12,7 @@ from skep.domain.base import NodeId, Struct
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.identity import Caller
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.files import CreateVolumeRequest
+from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster
@@ -85,10 +85,14 @@ class PathProber:
                     f"cannot tell whether volume {min(names)} already exists, because "
                     f"{describe_unknown(cluster.unknown_nodes)}"
                 )
-        nodes = [node for node in view.all(Node) if can_probe(node)] if paths or names else []
+        nodes = [
+            node
+            for node in view.all(Node)
+            if (paths and can_probe(node)) or (names and node.runs_tasks)
+        ]
         message = PathRequest(request_id=self._env.ids.new_id(), paths=paths, volumes=names)
         responses = await self._query(nodes, message)
-        volumes = {}
+        volumes, statuses = {}, {}
         for node in (node for node in nodes if node.id in responses):
             response = responses[node.id]
             # By the time of the transaction, the node may have deleted what it has just reported.
@@ -97,10 +101,8 @@ class PathProber:
             for engine in node.description.engines:
                 if engine not in response.unavailable_engines:
                     volumes[node.id, engine] = [copy for copy in copies if copy.engine == engine]
-        statuses = {
-            node_id: dict(zip(paths, response.statuses, strict=False))
-            for node_id, response in responses.items()
-        }
+            if can_probe(node):
+                statuses[node.id] = dict(zip(paths, response.statuses, strict=False))
         return PathSurvey(statuses, is_allowed, names, volumes)
 
     async def _query(self, nodes: list[Node], message: PathRequest) -> dict[NodeId, PathResponse]:
@@ -135,4 +137,4 @@ def _has_storage(request: Struct) -> bool:
     """Return whether a request may need a probe, regardless of the cluster's state."""
     specs = specs_of(request)
     has_mounts = any(spec.task.run.mounts or find_path_uses(spec) for spec in specs)
-    return has_mounts or isinstance(request, CreateVolumeRequest)
+    return has_mounts or isinstance(request, CreateVolumeRequest | RenewVolumeRequest)

@@ -59,6 +59,9 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
     removed = await cluster.volumes.remove(volume.id)
     if timeout_s is not None and removed.nodes:
         await _wait_until_deleted(cluster, volume, removed.nodes, timeout_s)
+    for copy in volume.unknown_copies:
+        node = await cluster.nodes.get(copy.node_id)
+        output.note(f"{volume.name}: the unknown copy on {node.name} was not deleted")
     if volume.is_bind:
         output.note(
             f"{volume.name}: its files remain on the node, but new services are no longer pinned "

@@ -70,7 +70,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         entries = []
         for location in view.volume.locations:
             node, service = names.get(location.node_id, location.node_id), location.service_name
-            name = f"{service}.{node if service in on_each_node else location.slot}"
+            name = service and f"{service}.{node if service in on_each_node else location.slot}"
             entries.append({"node": node, "service": service, "slot": location.slot, "name": name})
         for lost in view.volume.lost:
             node, service = lost.node_name, lost.service_name
@@ -128,6 +128,7 @@ def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
     states = [f"partly restored on {nodes}"] if nodes else []
     diverged = (copy.node_id for copy in volume.copies if copy.is_undecided)
     states += (f"directory changed on {names.get(node, node)}" for node in diverged)
+    states += (f"unknown copy on {names.get(c.node_id, c.node_id)}" for c in volume.unknown_copies)
     return ", ".join(states)
 
 
@@ -156,6 +157,8 @@ def _text(locations: list[dict[str, Any]]) -> str:
     return ", ".join(
         f"{_LOSSES[location.get('cause', '')]}{location['node']} ({location['name']})"
         if location["service"]
+        else f"{_LOSSES[location.get('cause', '')]}{location['node']}"
+        if location["node"]
         else "waiting for restore"
         for location in locations
     )
@@ -200,7 +203,9 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
 
 
 def note_lost(view: VolumeView) -> None:
-    """Name the slots that still wait for a lost copy of a volume."""
+    """Print the response's notes, and name the slots that still wait for a lost copy."""
+    for note in view.notes:
+        output.note(f"skep: {note}")
     for place in view.volume.lost:
         output.note(
             f"{place.service_name}.{place.slot} is still waiting for its copy of "

@@ -314,7 +314,7 @@ def _add_archives(volume: Subparsers) -> None:
     export = command(volume, "export", "volume_archive.export", VolumeExportOptions, text, target)
     text = "replace a volume's data with a tar archive or an exported dump"
     import_ = command(volume, "import", "volume_archive.import_", VolumeImportOptions, text, target)
-    text = "use a lost, moved or partly restored volume again, without a backup"
+    text = "use the files that a node has, or start empty, without a backup"
     recover = command(
         volume, "recover", "volume_recovery.recover", VolumeRecoverOptions, text, target
     )

@@ -127,7 +127,7 @@ class VolumeView(Struct, frozen=True, kw_only=True):
     volume: Volume
     services: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    """In the response to a create request, notes and warnings on existing files."""
+    """In the response to a request that may adopt a copy, notes and warnings on existing files."""
 
 
 class CreateVolumeRequest(Struct, frozen=True, kw_only=True):

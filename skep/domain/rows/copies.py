@@ -39,6 +39,8 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
     """Empty if Skep has never used the copy."""
     is_empty: bool = False
     """Whether the copy is known to contain no files."""
+    is_adopted: bool = False
+    """Whether a task found files here that neither Skep had created nor a deploy had seen."""
     foreign_user: str = ""
     """The name of a running container that mounts the copy and is not a Skep task."""
     directory: str = ""
@@ -106,6 +108,10 @@ class RecordedCopy(Struct, frozen=True, kw_only=True):
     state: CopyState = CopyState.PRESENT
     is_adopted: bool = False
     """Whether the files existed before Skep used them."""
+    is_unconfirmed: bool = False
+    """For an unknown copy, whether it merely may exist, because the node did not respond to a
+    deploy's probe. The node's next report replaces the record.
+    """
     directory: str = ""
     """For a diverged copy, `LocalCopy.directory`."""
     live_directory: str = ""

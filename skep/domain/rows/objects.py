@@ -29,7 +29,7 @@ from skep.domain.base import (
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.copies import LossCause, RecordedCopy, RetainedCopy
+from skep.domain.rows.copies import CopyState, LossCause, RecordedCopy, RetainedCopy
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
@@ -771,6 +771,17 @@ class Volume(Object, frozen=True, kw_only=True):
     def copy_on(self, node_id: NodeId) -> RecordedCopy | None:
         """Return the record of a node's copy, if there is one."""
         return next((copy for copy in self.copies if copy.node_id == node_id), None)
+
+    @property
+    def unknown_copies(self) -> tuple[RecordedCopy, ...]:
+        """The files that nodes have under the volume's name, and that are not its data."""
+        unknown = (copy for copy in self.copies if copy.state is CopyState.UNKNOWN)
+        return tuple(copy for copy in unknown if not copy.is_unconfirmed)
+
+    def unknown_copy_on(self, node_id: NodeId, engine: str = "") -> RecordedCopy | None:
+        """Return a node's unknown copy, if it has one. An empty `engine` matches any engine."""
+        copies = (copy for copy in self.unknown_copies if engine in ("", copy.engine))
+        return next((copy for copy in copies if copy.node_id == node_id), None)
 
     @property
     def old_copies(self) -> tuple[RetainedCopy, ...]:

@@ -59,6 +59,7 @@ from tests.sim.ablations import (
     datapaths,
     disks,
     duplicates,
+    existing_volumes,
     history,
     hosts,
     identity,
@@ -580,5 +581,6 @@ ABLATIONS = {
     **restores.RESTORES,
     **lost_copies.LOST_COPIES,
     **member_data.MEMBER_DATA,
+    **existing_volumes.EXISTING_VOLUMES,
     **stacks.STACKS,
 }

@@ -42,6 +42,8 @@ class Marker(Struct, frozen=True, kw_only=True):
     """Increases whenever a task or a job has finished writing."""
     is_replacing: bool = False
     """Whether a job may be replacing the directory, so that `fingerprint` does not apply."""
+    is_adopted: bool = False
+    """See `LocalCopy.is_adopted`."""
     last_writer: CopyWriter | None = None
     backup_ids: tuple[str, ...] = ()
     replaced: ReplacedFiles | None = None
@@ -170,6 +172,7 @@ def describe(
         engine=engine,
         id=marker.id if marker else "",
         is_empty=found.is_empty and not live_directory,
+        is_adopted=marker is not None and marker.is_adopted,
         foreign_user=found.foreign_user,
         directory=found.directory,
         live_directory=live_directory,

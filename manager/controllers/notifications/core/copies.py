@@ -1,4 +1,4 @@
-"""The conditions of copies of volumes that are missing, replaced or diverged."""
+"""The conditions of copies of volumes that are missing, replaced, diverged or unknown."""
 
 from __future__ import annotations
 
@@ -43,6 +43,20 @@ def observe_copies(view: View) -> Iterator[Condition]:
                 title = f"The directory of {subject} has changed on node {node.name}"
                 key = f"diverged/{volume.id}/{node.id}"
                 yield Condition(key, State.FAILING, title, details.copy)
+        # The files that have replaced a lost copy are part of that incident.
+        yield from () if volume.lost else _observe_unknown(view, volume)
+
+
+def _observe_unknown(view: View, volume: Volume) -> Iterator[Condition]:
+    for copy in volume.unknown_copies:
+        if (node := view.get(Node, copy.node_id)) is not None:
+            details = [
+                "No task uses these files. They may be the data that the services should have.",
+                _as_sentence(copies.advise_unknown(volume.name, node.name)),
+            ]
+            title = _as_sentence(copies.describe_unknown(volume.name, node.name)).rstrip(".")
+            key = f"unknown/{volume.id}/{node.id}"
+            yield Condition(key, State.FAILING, title, details.copy)
 
 
 def _as_sentence(text: str) -> str:

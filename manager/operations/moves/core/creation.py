@@ -76,6 +76,9 @@ def list_needed_moves(tx: Transaction, node: Node, request: Evacuation) -> list[
 def choose_target(tx: Transaction, move: VolumeMove, excluded: set[NodeId]) -> VolumeMove:
     """Return a move with the best target. Raises CallError if no node can take it."""
     problems: dict[str, None] = {}
+    # Only a user who names the target may replace an unknown copy.
+    volumes = planning.list_volumes(tx, move)
+    excluded = excluded.union(copy.node_id for row in volumes for copy in row.unknown_copies)
     for node in planning.rank_targets(tx, move, excluded):
         candidate = replace(move, target_id=node.id)
         if not (problem := planning.find_problem(tx, candidate)):

@@ -11,6 +11,7 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLocation
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
+from skep.explain.copies import advise_unknown, describe_unknown
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
@@ -149,6 +150,8 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
         return f"{user} has separate data in volume {name} on node {target.name}"
     if any(removed.name == name for removed in target.removed_volumes):
         return f"node {target.name} is still deleting an earlier copy of {name}; try again"
+    if volume.unknown_copy_on(target.id, engine) and not move.overwrite:
+        return f"{describe_unknown(name, target.name)}; {advise_unknown(name, target.name)}"
     copy = volume.old_copy_on(target.id)
     if copy is not None and not (copy.is_partial or move.overwrite):
         return (

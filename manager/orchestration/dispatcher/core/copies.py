@@ -77,6 +77,8 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
             # adopted copy is lost once a slot needs it.
             return volume
         volume = _with_record(_lose(view, node, disk, volume), disk, None)
+    elif is_used and found is not None and found.is_adopted:
+        volume = replace(volume, is_external=True)
     return _with_record(volume, disk, _describe(view, node, disk, volume))
 
 

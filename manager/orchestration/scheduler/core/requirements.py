@@ -138,7 +138,10 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
     loads = loads_by_node({node.id: node for node in view.all(Node)})
     count_loads(loads, view.all(Task), reader.without_storage, 0)
     places = VolumeLocations(
-        (replace(volume, lost=(), lock=None, retained_copies=()) for volume in view.all(Volume)),
+        (
+            replace(volume, lost=(), lock=None, copies=(), retained_copies=())
+            for volume in view.all(Volume)
+        ),
         loads,
     )
     all_requirements = [

@@ -20,11 +20,12 @@ from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.copies import LossCause
+from skep.domain.rows.copies import CopyState, LossCause
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Task, TaskRole, Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
-from skep.explain.copies import advise_lost, describe_lost
+from skep.explain.copies import advise_lost, advise_unknown, describe_lost, describe_unknown
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
     StorageGroup,
@@ -33,6 +34,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
     accepts_tasks,
     incompatibility,
 )
+from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
 
 # Maximum number of nodes named in an explanation.
@@ -78,7 +80,13 @@ class VolumeLocations:
         self._locked = {
             volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
         }
-        self._guarded = {row.name: row for row in volumes if row.lock or row.old_copies}
+        self._guarded = {
+            row.name: row
+            for row in volumes
+            if row.lock
+            or row.old_copies
+            or any(copy.state is CopyState.UNKNOWN for copy in row.copies)
+        }
 
     def restrict(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements, restricted to the nodes that the task's storage allows.
@@ -98,26 +106,30 @@ class VolumeLocations:
             requirements = replace(requirements, nodes=frozenset(allowed & {node_id}))
         for use in requirements.volumes if self._guarded else ():
             nodes = frozenset(self._loads) if requirements.nodes is None else requirements.nodes
-            if excluded := self._find_exclusions(use, requirements.task, nodes):
+            if excluded := self._find_exclusions(use, requirements, nodes):
                 reasons = (*requirements.pins, *sorted(set(excluded.values()))[:_SHOWN_NODES])
                 requirements = replace(requirements, nodes=nodes.difference(excluded), pins=reasons)
         return requirements
 
     def _find_exclusions(
-        self, use: VolumeUse, task: Task, nodes: frozenset[NodeId]
+        self, use: VolumeUse, requirements: TaskRequirements, nodes: frozenset[NodeId]
     ) -> dict[NodeId, str]:
         """Return the nodes on which a task may not use a volume, each with the reason."""
-        excluded = {}
+        excluded, task = {}, requirements.task
         for node_id in nodes if use.name_on is not None or use.name in self._guarded else ():
             self.effort += 1 if use.name_on is None else _TEMPLATE_EFFORT
-            name = use.name if use.name_on is None else use.name_on(self._loads[node_id].node)
+            node = self._loads[node_id].node
+            name = use.name if use.name_on is None else use.name_on(node)
             volume = self._guarded.get(name)
             if volume and volume.lock and volume.lock.excludes(task.service_id, node_id):
                 excluded[node_id] = locked_reason(volume)
             elif volume and volume.old_copy_on(node_id):
-                node = self._loads[node_id].node.name
-                command = f"skep volume rm {name} --retained {node}"
-                excluded[node_id] = f"node {node} has an outdated copy; to delete it: {command}"
+                command = f"skep volume rm {name} --retained {node.name}"
+                excluded[node_id] = (
+                    f"node {node.name} has an outdated copy; to delete it: {command}"
+                )
+            elif volume and (reason := _why_unknown(requirements, use, volume, node)):
+                excluded[node_id] = reason
         return excluded
 
     def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:
@@ -412,6 +424,19 @@ class VolumeLocations:
 def encoded_size(places: Sequence[VolumeLocation]) -> int:
     """Return the size in bytes of these locations in a volume's row."""
     return len(msgspec.msgpack.encode(places))
+
+
+def _why_unknown(requirements: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
+    """Explain which files under a volume's name keep a task off a node, or return ""."""
+    copy = find_copy(volume, node.id, requirements.spec.engine)
+    if copy is None or copy.state is not CopyState.UNKNOWN or volume.is_located_on(node.id):
+        return ""
+    if copy.is_unconfirmed:
+        return f"node {node.name} has not reported whether it has volume {volume.name}"
+    if copy.id and (use.is_movable or requirements.task.pinned_node_id is not None):
+        # A node that has rejoined still has the per-node volumes that Skep created.
+        return ""
+    return f"{describe_unknown(volume.name, node.name)}; {advise_unknown(volume.name, node.name)}"
 
 
 def _as_origin(requirements: TaskRequirements) -> TaskRequirements:

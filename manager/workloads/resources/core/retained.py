@@ -12,12 +12,13 @@ from skep.domain.volumes import can_use
 from skep.errors import CallError, Code
 from skep.explain.text import short_id
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.volumes import delete_old_copy
+from skep.manager.workloads.resources.core.volumes import delete_old_copy, delete_unknown_copy
 
 
 def find_retained(view: View, volume: Volume, ref: str) -> RetainedCopy:
@@ -92,15 +93,22 @@ def without_retained(volume: Volume, copy_id: str) -> Volume:
 
 
 def remove_retained_copy(tx: Transaction, request: RemoveRetainedCopyRequest) -> RemoveResponse:
-    """Schedule the deletion of a retained copy.
+    """Schedule the deletion of a retained copy, or of a node's unknown copy.
 
     Raises:
         CallError: There is no such copy, or an operation has locked the volume.
     """
     volume = find(tx, Volume, request.ref)
-    copy = find_retained(tx, volume, request.copy)
     if reason := locked_reason(volume):
         raise failed_precondition(reason)
+    for unknown in volume.unknown_copies:
+        is_named = request.copy in (unknown.node_id, node_name(tx, unknown.node_id))
+        if is_named and not volume.is_located_on(unknown.node_id):
+            if is_limited(tx.caller):
+                raise CallError(Code.PERMISSION_DENIED, "only admins can delete an unknown copy")
+            delete_unknown_copy(tx, volume, unknown)
+            return RemoveResponse(id=volume.id, name=volume.name, nodes=(unknown.node_id,))
+    copy = find_retained(tx, volume, request.copy)
     if copy.id:
         tx.update(with_retained(volume, replace(copy, is_deleting=True)))
     else:

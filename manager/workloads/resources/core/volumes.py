@@ -14,7 +14,7 @@ from skep.domain.checks.service import check_labels
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
-from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.copies import CopyState, RecordedCopy, RetainedCopy
 from skep.domain.rows.nodes import Node, RemovedVolume
 from skep.domain.rows.objects import Object, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState, order
@@ -185,10 +185,17 @@ def delete_old_copy(tx: Transaction, volume: Volume, copy: RetainedCopy) -> None
     _delete_data(tx, replace(volume, owner=""), (copy,), spares_retained=True)
 
 
+def delete_unknown_copy(tx: Transaction, volume: Volume, copy: RecordedCopy) -> None:
+    """Schedule the deletion of an unknown copy, and of no other files under its name."""
+    tx.update(replace(volume, copies=tuple(other for other in volume.copies if other != copy)))
+    expecting = replace(volume, owner="", copies=(replace(copy, state=CopyState.PRESENT),))
+    _delete_data(tx, expecting, (copy,), spares_retained=True)
+
+
 def _delete_data(
     tx: Transaction,
     row: Volume,
-    places: Iterable[VolumeLocation | RetainedCopy],
+    places: Iterable[VolumeLocation | RetainedCopy | RecordedCopy],
     *,
     spares_retained: bool = False,
 ) -> tuple[NodeId, ...]:

@@ -41,7 +41,7 @@ NO_SURVEY = PathSurvey(is_allowed=False)
 
 
 def can_probe(node: Node) -> bool:
-    """Return whether a node's agent can be probed. It must be configured with Docker."""
+    """Return whether a node's agent can be probed for paths. It must be configured with Docker."""
     return lookup(node.description.attributes, PROBE_ATTRIBUTE) is not None
 
 

@@ -3,9 +3,11 @@
 Every request that creates a volume or stores a service's spec applies the same rule. `claims`
 selects the names to probe the nodes for, `inventory` compares their responses with the record,
 `rule` adopts the copies or rejects the change, and `slots` assigns the slots to the copies.
+`volumes` applies the rule to the requests that name a volume instead of a service.
 """
 
 from skep.manager.workloads.stacks.core.adoption.claims import volumes_to_probe
-from skep.manager.workloads.stacks.core.adoption.rule import Change, adopt_volumes, create_volume
+from skep.manager.workloads.stacks.core.adoption.rule import Change, adopt_volumes
+from skep.manager.workloads.stacks.core.adoption.volumes import create_volume, renew_volume
 
-__all__ = ["Change", "adopt_volumes", "create_volume", "volumes_to_probe"]
+__all__ = ["Change", "adopt_volumes", "create_volume", "renew_volume", "volumes_to_probe"]

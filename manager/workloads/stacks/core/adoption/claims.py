@@ -13,21 +13,27 @@ from skep.domain.messages.control import (
     DeployStackRequest,
     UpdateServiceRequest,
 )
-from skep.domain.messages.files import CreateVolumeRequest
+from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest
 from skep.domain.messages.paths import PATHS_LIMIT
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.project import volume_name
-from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import LOCAL
-from skep.domain.storage import Storage, StorageKind, storage_of, writable_storage_of
+from skep.domain.storage import (
+    Storage,
+    StorageKind,
+    is_directory_volume,
+    storage_of,
+    writable_storage_of,
+)
 from skep.domain.volumes import slot_name_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.resources.core.find import find
 
 
 @dataclass(frozen=True)
@@ -61,8 +67,7 @@ def list_slots(spec: ServiceSpec) -> range:
 def list_claims(view: View, spec: ServiceSpec, stack: str) -> Iterator[Claim]:
     """Yield the volumes in which a service stores its files on the nodes' disks."""
     for storage in storage_of(spec):
-        has_device = {"type", "device"} & dict(storage.mount.driver_options).keys()
-        if storage.kind is not StorageKind.LOCAL or has_device:
+        if storage.kind is not StorageKind.LOCAL or not is_directory_volume(storage.mount):
             continue
         if "{{" in storage.name:
             yield from itertools.islice(_expand(view, spec, stack, storage), PATHS_LIMIT)
@@ -114,11 +119,18 @@ def is_running_with(view: View, service: Service | None, claim: Claim) -> bool:
 
 
 def volumes_to_probe(view: View, request: Struct) -> tuple[str, ...]:
-    """Return the names of the volumes that a request may start to use."""
+    """Return the names of the volumes that a request may start to use.
+
+    Raises:
+        CallError: The request refers to a volume that does not exist.
+    """
     names: Iterable[str] = ()
     match request:
         case CreateVolumeRequest() if request.driver in ("", LOCAL) and not request.driver_options:
             names = filter(VOLUME_NAME.fullmatch, (request.name,))
+        case RenewVolumeRequest() if request.node:
+            row = find(view, Volume, request.ref)
+            names = (row.name,) if row.unknown_copies and not row.lost else ()
         case DeployStackRequest(spec=spec):
             relative = (volume_name(spec.name, local.path) for local in spec.local_paths)
             names = itertools.chain(
@@ -156,6 +168,4 @@ def _list_names(view: View, specs: Sequence[ServiceSpec], stack: str) -> Iterato
 
 def _is_unsettled(volume: Volume | None) -> bool:
     """Return whether a volume has no data yet, or has an unknown copy."""
-    if volume is None or not (volume.locations or volume.lost):
-        return True
-    return any(copy.state is CopyState.UNKNOWN for copy in volume.copies)
+    return volume is None or not (volume.locations or volume.lost) or bool(volume.unknown_copies)

@@ -11,8 +11,9 @@ from skep.domain.rows.objects import Service, Volume, VolumeLocation
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
+from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.workloads.stacks.core.adoption.claims import Claim
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey, can_probe, is_given_up
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey, is_given_up
 
 Copies = Mapping[NodeId, LocalCopy]
 """The copies of a volume in one engine, by node."""
@@ -43,7 +44,7 @@ class Inventory:
         """
         copies = dict(self._reported.get((name, engine), {}))
         row = self._view.named(Volume, name)
-        for record in () if row is None else row.copies:
+        for record in () if row is None else (c for c in row.copies if not c.is_unconfirmed):
             is_silent = (record.node_id, engine) not in self._survey.volumes
             if record.engine == engine and is_silent and record.node_id in self.nodes:
                 copies[record.node_id] = LocalCopy(name=name, engine=engine, id=record.id)
@@ -96,11 +97,13 @@ class Inventory:
 
     def list_places(self, row: Volume, engine: str) -> list[VolumeLocation]:
         """Return a volume's locations in an engine, except where tasks wait for an unknown copy."""
-        unknown = {
-            copy.node_id
-            for copy in row.copies
-            if copy.state is CopyState.UNKNOWN and copy.engine == engine
-        }
+        unknown = {copy.node_id for copy in row.unknown_copies if copy.engine == engine}
+        # A node gives an ID to each copy before a task uses it.
+        unknown.update(
+            node_id
+            for node_id, copy in self._reported.get((row.name, engine), {}).items()
+            if has_data(copy) and not copy.id and find_copy(row, node_id, engine) is None
+        )
         places = (place for place in row.locations if place.engine in ("", engine))
         return [place for place in places if place.node_id not in unknown]
 
@@ -124,7 +127,7 @@ class Inventory:
             for node in self.nodes.values()
             if (node.id, engine) not in self._survey.volumes
             and engine in node.description.engines
-            and can_probe(node)
+            and node.runs_tasks
             and not is_given_up(node)
         ]
 

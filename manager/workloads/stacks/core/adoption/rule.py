@@ -11,7 +11,6 @@ from dataclasses import dataclass
 
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.colocation import must_spread
-from skep.domain.messages.files import CreateVolumeRequest, VolumeView
 from skep.domain.messages.paths import PATHS_LIMIT
 from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
 from skep.domain.rows.objects import Service, Volume, VolumeLocation
@@ -23,7 +22,6 @@ from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.workloads.authorization.core import permissions
-from skep.manager.workloads.resources.core import volumes
 from skep.manager.workloads.stacks.core.adoption.claims import (
     Claim,
     is_running_with,
@@ -33,11 +31,13 @@ from skep.manager.workloads.stacks.core.adoption.claims import (
 )
 from skep.manager.workloads.stacks.core.adoption.inventory import Inventory, has_data
 from skep.manager.workloads.stacks.core.adoption.slots import Assignment, Conflict, SlotAssigner
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 
 NewId = Callable[[], str]
 
 _CONTAINER_NAME_LIMIT = 128
+# The records of silent nodes for all volumes of a change must fit into its command.
+_UNCONFIRMED_LIMIT = 2048
 
 
 @dataclass(frozen=True)
@@ -77,61 +77,14 @@ def adopt_volumes(
         except Conflict as conflict:
             old = adopter.find_previous(spec)
             if not change.is_rollback and (old is None or spec.replicas >= old.spec.replicas):
-                _authorize(tx)
+                authorize(tx)
                 message = f"{field}: service {spec.name!r}: {conflict}"
                 raise failed_precondition(message, field) from None
             adopter.notes.append(f"warning: {spec.name}: {conflict}")
     return adopter.finish()
 
 
-def create_volume(
-    tx: Transaction, request: CreateVolumeRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
-) -> VolumeView:
-    """Create a volume as `volumes.create_volume` does, and adopt its files if a node has them.
-
-    Raises:
-        CallError: The files exist on several nodes or are in use, or the caller is a deployer.
-    """
-    view = volumes.create_volume(tx, request, new_id)
-    notes = _adopt_unused(tx, request.name, survey)
-    return replace(view, volume=tx.named(Volume, request.name) or view.volume, notes=notes)
-
-
-def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, ...]:
-    row = tx.named(Volume, name)
-    if row is None or name not in survey.volume_names or row.locations or row.lost:
-        return ()
-    inventory = Inventory(tx, survey)
-    found = [
-        (node_id, copies[node_id])
-        for engine in ENGINES
-        if (copies := inventory.find_unknown(name, engine))
-        for node_id in inventory.list_distinct(copies, engine)
-    ]
-    found = [(node_id, copy) for node_id, copy in found if has_data(copy)] or found[:1]
-    silent = {node_id for engine in ENGINES for node_id in inventory.list_silent(engine)}
-    notes = [_describe_silence(inventory, silent, [name])] if silent else []
-    if not found:
-        return tuple(notes)
-    where = inventory.name_nodes(node_id for node_id, _ in found)
-    try:
-        if is_limited(tx.caller):
-            raise Conflict(f"{_describe_unknown(name)}; ask an admin, or use another name")
-        if len(found) > 1:
-            raise Conflict(
-                f"volume {name} exists on {where}, and the copies may differ; to choose one, "
-                "deploy a service that mounts it with a placement constraint"
-            )
-        node_id, copy = found[0]
-        _check_unused(inventory, node_id, copy)
-    except Conflict as conflict:
-        _authorize(tx)
-        raise failed_precondition(f"name: {conflict}", "name") from None
-    tx.update(_with_adopted(row, "", Assignment(node_id, copy, 0)))
-    return (f"note: adopted the existing volume {name} on {where}", *notes)
-
-
-def _authorize(tx: Transaction) -> None:
+def authorize(tx: Transaction) -> None:
     """Deny a change that its caller may not make, before an error reveals what nodes have."""
     if (user := permissions.limited_user(tx, tx.caller)) is not None:
         permissions.check_writes(tx, user)
@@ -180,7 +133,7 @@ class _Adopter:
         assigner = SlotAssigner(self._tx, self._inventory, spec, peers)
         assignments = assigner.assign(claims, self._change.external)
         for item in assignments:
-            _check_unused(self._inventory, item.node_id, item.copy)
+            check_unused(self._inventory, item.node_id, item.copy)
         if assigner.incomplete:
             self._report_incomplete(spec, assigner.incomplete[0].name)
         self._record(spec, assignments)
@@ -204,7 +157,7 @@ class _Adopter:
             for node_id, copy in self._inventory.find(row.name, spec.task.engine).items():
                 if row.is_located_on(node_id):
                     # The name of the container is not a deployer's business.
-                    _check_unused(self._inventory, node_id, copy, is_named=self._may_adopt)
+                    check_unused(self._inventory, node_id, copy, is_named=self._may_adopt)
 
     def _check_new(self, spec: ServiceSpec, claim: Claim) -> None:
         """Check a volume that has no recorded data."""
@@ -214,7 +167,7 @@ class _Adopter:
             if inventory.find_unknown(name, engine):
                 remedy = "ask an admin to deploy it once, or use another volume name"
                 remedy = "choose another name for the preview" if self._is_preview else remedy
-                raise Conflict(f"{_describe_unknown(name)}; {remedy}")
+                raise Conflict(f"{describe_unknown(name)}; {remedy}")
         is_needed = claim.slot is None or claim.slot <= max(spec.replicas, 1)
         if claim.storage.name not in self._change.external or not is_needed:
             return
@@ -277,7 +230,7 @@ class _Adopter:
         nodes: dict[str, list[NodeId]] = {}
         for item in assignments:
             row = self._ensure_row(item.copy.name)
-            self._tx.update(_with_adopted(row, spec.name, item))
+            self._tx.update(with_adopted(row, spec.name, item))
             nodes.setdefault(row.name, []).append(item.node_id)
         is_pinned = spec.mode.is_counted and any(item.slot is not None for item in assignments)
         self.notes += (
@@ -298,18 +251,29 @@ class _Adopter:
         for engine, names in self._new.items():
             if not (silent := self._inventory.list_silent(engine)):
                 continue
-            self.notes.append(_describe_silence(self._inventory, silent, list(names)))
+            self.notes.append(describe_silence(self._inventory, silent, list(names)))
             for name in names:
                 # A later report is compared only with a row. A deployer's row for a name outside
                 # the stack would make that name pass as the deployer's.
                 if self._may_adopt or name.startswith(f"{self._change.stack}_"):
-                    self._ensure_row(name)
+                    nodes = silent[: _UNCONFIRMED_LIMIT // len(names)]
+                    self._await_reports(self._ensure_row(name), nodes, engine)
         if len(self._probed) == PATHS_LIMIT:
             self.notes.append(f"warning: nodes were checked for only {PATHS_LIMIT} of the volumes")
         return tuple(dict.fromkeys(self.notes))
 
+    def _await_reports(self, row: Volume, nodes: Sequence[NodeId], engine: str) -> None:
+        """Keep tasks off silent nodes, which are schedulable again just before they report."""
+        unconfirmed = tuple(
+            RecordedCopy(node_id=id_, engine=engine, state=CopyState.UNKNOWN, is_unconfirmed=True)
+            for id_ in nodes
+            if find_copy(row, id_, engine) is None
+        )
+        if unconfirmed and (self._may_adopt or row.stack == self._change.stack):
+            self._tx.update(replace(row, copies=(*row.copies, *unconfirmed)))
 
-def _with_adopted(row: Volume, service_name: str, item: Assignment) -> Volume:
+
+def with_adopted(row: Volume, service_name: str, item: Assignment) -> Volume:
     """Return a volume with a copy assigned to a slot."""
     node_id, engine = item.node_id, item.copy.engine
     old = find_copy(row, node_id, engine)
@@ -330,14 +294,14 @@ def _with_adopted(row: Volume, service_name: str, item: Assignment) -> Volume:
                 place.slot,
             )
         # The slot has been waiting for another unknown copy.
-        record = find_copy(row, other.node_id, engine)
-        is_waiting = record is not None and record.state is CopyState.UNKNOWN
-        return is_waiting and other.service_name == service_name
+        return other.service_name == service_name and (
+            item.slot == other.slot != 0 or bool(row.unknown_copy_on(other.node_id, engine))
+        )
 
     return replace(row, locations=(*(at for at in row.locations if not is_superseded(at)), place))
 
 
-def _check_unused(
+def check_unused(
     inventory: Inventory, node_id: NodeId, copy: LocalCopy, *, is_named: bool = True
 ) -> None:
     """Raise Conflict if a container that is not a task mounts a copy."""
@@ -351,7 +315,8 @@ def _check_unused(
     )
 
 
-def _describe_unknown(name: str) -> str:
+def describe_unknown(name: str) -> str:
+    """Explain a rejection without revealing anything but the name that the caller has used."""
     return f"volume {name} already exists on a node, and deployers and previews cannot adopt it"
 
 
@@ -364,7 +329,8 @@ def _describe_members(name: str, where: str, outcome: str) -> str:
     )
 
 
-def _describe_silence(inventory: Inventory, nodes: Collection[NodeId], names: Sequence[str]) -> str:
+def describe_silence(inventory: Inventory, nodes: Collection[NodeId], names: Sequence[str]) -> str:
+    """Return the warning for nodes that may have these volumes, but did not respond."""
     return (
         f"warning: {inventory.name_nodes(nodes)} did not respond, and may have data in "
         f"{join_names(names)}; such a copy is not used, and 'skep volume ls' lists it once the "

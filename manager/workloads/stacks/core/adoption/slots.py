@@ -247,5 +247,5 @@ class SlotAssigner:
         return (
             "no node has all the data of the service and the services that share its storage "
             f"({'; '.join(dict.fromkeys(places))}); to bring a volume to the other data, run "
-            "'skep volume create VOLUME' and 'skep volume move VOLUME --to NODE'"
+            "'skep volume create VOLUME' and 'skep volume move VOLUME NODE'"
         )

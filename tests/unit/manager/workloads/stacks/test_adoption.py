@@ -15,7 +15,11 @@ from skep.domain.messages.control import (
     RemoveRequest,
     UpdateServiceRequest,
 )
-from skep.domain.messages.files import CreateVolumeRequest
+from skep.domain.messages.files import (
+    CreateVolumeRequest,
+    RemoveRetainedCopyRequest,
+    RenewVolumeRequest,
+)
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
@@ -38,9 +42,14 @@ from skep.manager.orchestration.scheduler.core.place import Placement, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.workloads.resources.core.retained import remove_retained_copy
 from skep.manager.workloads.resources.core.volumes import remove_volume
 from skep.manager.workloads.stacks.core import previews
-from skep.manager.workloads.stacks.core.adoption import create_volume, volumes_to_probe
+from skep.manager.workloads.stacks.core.adoption import (
+    create_volume,
+    renew_volume,
+    volumes_to_probe,
+)
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import task
@@ -151,7 +160,8 @@ class Cluster(MemoryStore):
         self.put("shop_data", node)
         copy = RecordedCopy(node_id=NodeId(node), engine=DOCKER, state=CopyState.UNKNOWN)
         row = self.volume()
-        self.transact(lambda tx: tx.update(replace(row, copies=(*row.copies, copy))))
+        others = (other for other in row.copies if other.node_id != node)
+        self.transact(lambda tx: tx.update(replace(row, copies=(*others, copy))))
 
     def change_node(self, name: str, path: str, value: object) -> None:
         row = self.tables.get(Node, name)
@@ -359,6 +369,47 @@ def test_unknown_copy_is_not_adopted_in_place_of_recorded_data() -> None:
     cluster.report_unknown("n3")
     assert cluster.apply(stack()) == ""
     assert cluster.nodes_of() == ["n1"]
+
+
+@pytest.mark.parametrize(("deploy", "node"), [(on("n3"), ""), (GLOBAL, "n3")])
+def test_no_task_is_placed_on_an_unknown_copy(deploy: str, node: str) -> None:
+    cluster = Cluster()
+    cluster.silent.add("n3")
+    cluster.caller = ANNA
+    cluster.apply(stack(service(deploy=deploy)))
+    assert "n3 has not reported" in cluster.schedule(node=node).explanation
+    cluster.report_unknown("n3")
+    assert "n3 has an unknown copy" in cluster.schedule(node=node).explanation
+    cluster.caller = None
+    cluster.apply(stack(service(deploy=deploy)))
+    assert cluster.schedule(node=node).node_id == "n3"
+
+
+def test_slot_that_was_placed_before_its_node_reported_adopts() -> None:
+    cluster = Cluster()
+    cluster.apply(stack())
+    assert cluster.nodes_of() == ["n1"]
+    cluster.put("shop_data", "n1")
+    assert "adopted the existing volume shop_data on node n1" in cluster.apply(stack())
+    assert len(cluster.volume().locations) == 1
+
+
+def test_only_admins_use_or_delete_an_unknown_copy() -> None:
+    cluster = Cluster()
+    cluster.apply(stack())
+    cluster.schedule()
+    cluster.report_unknown("n3")
+    switch = RenewVolumeRequest(request_id="r", ref="shop_data", node="n3")
+    removal = RemoveRetainedCopyRequest(request_id="r", ref="shop_data", copy="n3")
+    tx = Transaction(cluster.tables, 0)
+    tx.caller = ANNA
+    with pytest.raises(CallError, match="only admins"):
+        renew_volume(tx, switch, cluster.survey(switch))
+    with pytest.raises(CallError, match="only admins"):
+        remove_retained_copy(tx, removal)
+    cluster.transact(lambda tx: renew_volume(tx, switch, cluster.survey(switch)))
+    assert cluster.nodes_of() == ["n3"]
+    assert [copy.node_id for copy in cluster.volume().old_copies] == ["n1"]
 
 
 def test_external_volume_must_exist() -> None:

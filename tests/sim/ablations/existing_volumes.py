@@ -1,0 +1,75 @@
+"""Ablations of the safeguards for volumes that Skep did not create."""
+
+from __future__ import annotations
+
+from skep.domain.rows.objects import Volume
+from skep.manager.controllers.notifications.core import copies
+from skep.manager.orchestration.scheduler.core import volumes
+from skep.manager.workloads.stacks.core.adoption import rule
+from skep.manager.workloads.stacks.core.adoption.slots import SlotAssigner
+from skep.worker.copies import tracker
+from tests.sim.ablations.ablation import Ablation
+
+ACCEPTED = ("over data that is not its own",)
+
+
+async def _do_nothing(*_: object) -> None:
+    pass
+
+
+EXISTING_VOLUMES = {
+    "a deploy adopts existing volumes": Ablation(
+        lambda patch: patch.setattr(rule._Adopter, "_record", lambda *_: None),
+        "existing-volumes",
+        range(1),
+        ("does not run on its existing data",),
+    ),
+    "a deploy never chooses among several copies": Ablation(
+        lambda patch: patch.setattr(SlotAssigner, "_check_unambiguous", lambda *_: None),
+        "existing-volumes",
+        range(1),
+        ACCEPTED,
+    ),
+    "a volume that another container uses is not adopted": Ablation(
+        lambda patch: patch.setattr(rule, "check_unused", lambda *_, **__: None),
+        "existing-volumes",
+        range(1),
+        ACCEPTED,
+    ),
+    "a preview is rejected if its volume exists": Ablation(
+        lambda patch: patch.setattr(rule._Adopter, "_check_new", lambda *_: None),
+        "existing-volumes",
+        range(1),
+        ACCEPTED,
+    ),
+    "a stack does not delete adopted volumes": Ablation(
+        lambda patch: patch.setattr(Volume, "is_stack_owned", True),
+        "existing-volumes",
+        range(1),
+        ("Skep did not create it",),
+    ),
+    "a task waits for a container that uses a volume that no deploy has seen": Ablation(
+        lambda patch: patch.setattr(tracker, "_take_over", _do_nothing),
+        "existing-volumes",
+        range(1),
+        ("next to another container",),
+    ),
+    "no task is placed on an unknown copy": Ablation(
+        lambda patch: patch.setattr(volumes, "_why_unknown", lambda *_: ""),
+        "unknown-copy",
+        range(1),
+        ("mounts an unknown copy",),
+    ),
+    "a node that missed a probe gets the volume's tasks only after its report": Ablation(
+        lambda patch: patch.setattr(rule._Adopter, "_await_reports", lambda *_: None),
+        "unknown-copy",
+        range(2),
+        ("mounts an unknown copy",),
+    ),
+    "an unknown copy is notified": Ablation(
+        lambda patch: patch.setattr(copies, "_observe_unknown", lambda *_: ()),
+        "unknown-copy",
+        range(1),
+        ("the unknown copy is notified",),
+    ),
+}
