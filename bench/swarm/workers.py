@@ -31,6 +31,8 @@ from skep.rpc.datagrams import UdpSockets
 from skep.runtime.env import real_env
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
+from tests.sim.cluster.copies import SimCopyStore
+from tests.sim.cluster.volumes import MachineVolumes
 
 # Limit concurrent starts, because all workers share one core.
 STARTING_AT_ONCE = 32
@@ -107,7 +109,9 @@ def _agent(identity: Path, managers: tuple[str, ...]) -> Agent:
     def on_error(error: BaseException) -> None:
         print(f"{name}: {error!r}", file=sys.stderr, flush=True)
 
-    return Agent(env, config, AgentRuntime({"process": SimulatedEngine(env)}), on_error)
+    volumes = SimCopyStore(MachineVolumes(name, {}), "process", ("process",))
+    runtime = AgentRuntime({"process": SimulatedEngine(env)}, copies={"process": volumes})
+    return Agent(env, config, runtime, on_error)
 
 
 async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
