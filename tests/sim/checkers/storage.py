@@ -6,11 +6,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+import msgspec
+
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.control import WatchAction
+from skep.domain.messages.files import VolumeView
 from skep.domain.rows.nodes import Node, RemovedVolume
 from skep.domain.rows.objects import (
     Config,
+    IdempotencyRecord,
     Registry,
     Revision,
     Secret,
@@ -72,6 +76,8 @@ class StorageChecker:
                         self._fail(
                             f"{KINDS[type(row)]} {row.name} has different content than before"
                         )
+                case IdempotencyRecord() if row.method.endswith("/RenewVolume") and not is_gone:
+                    self._renewed(msgspec.msgpack.decode(row.response, type=VolumeView))
                 case Service() if row.successors != getattr(change.old, "successors", ()):
                     self._renamed(row)
                 case Node() if is_gone:
@@ -111,6 +117,11 @@ class StorageChecker:
                     f"{task.name} is placed on {node_id}, but {volume} is on {sorted(allowed)}"
                 )
             homes[slot] = node_id
+
+    def _renewed(self, view: VolumeView) -> None:
+        """Let slots follow an operator's choice of another copy."""
+        homes = self._homes.get(view.volume.name, {})
+        homes.update({(at.service_name, at.slot): at.node_id for at in view.volume.locations})
 
     def _renamed(self, old: Service) -> None:
         """Give a renamed service's successors the locations of its slots."""

@@ -103,7 +103,9 @@ async def unknown_copy(world: World) -> None:
         _check_exists(cluster, unwanted)
         await client.volumes.remove_retained(web.name, home.name)
         await world.eventually(
-            "the copy is deleted", lambda: web.name not in home.volumes.local, within_s=WITHIN_S
+            "the copy is deleted",
+            lambda: unwanted not in home.volumes.local.values(),
+            within_s=WITHIN_S,
         )
 
 
