@@ -420,7 +420,7 @@ def _diagnose_pending(
     ]
     if _is_data_unavailable(task.status.cause, nodes):
         recover = command(f"skep service recover {task.as_origin().service_name}")
-        advice.append("to see the backups and continue on another node: " + recover)
+        advice.append("to see the backups and the other choices: " + recover)
     return f"pending for {since}: {reason}", join(advice)
 
 

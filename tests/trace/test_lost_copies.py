@@ -122,7 +122,10 @@ def test_the_status_of_a_stopped_service_names_the_loss(stage: Stage) -> None:
     assert reason.startswith("volume data is missing on node n1")
 
 
-def test_an_assigned_task_gives_up_its_node_and_its_release_survives(stage: Stage) -> None:
+@pytest.mark.parametrize("blocked_in", [None, TaskState.STARTING])
+def test_an_assigned_task_gives_up_its_node_and_its_release_survives(
+    stage: Stage, blocked_in: TaskState | None
+) -> None:
     deploy(stage, db(1, update=OPT_IN))
     report(stage, copy())
     stage.deploy(shop(db(2, update=OPT_IN)))
@@ -130,6 +133,7 @@ def test_an_assigned_task_gives_up_its_node_and_its_release_survives(stage: Stag
         stage.settle()
         stage.work(lambda task, state: None if state is TaskState.RUNNING else state)
     assert not serving(stage)
+    stage.work(lambda task, state: blocked_in if task.is_wanted else state)
     report(stage)
     run(stage, 900)
     [waiting] = (task for task in stage.tasks("db") if task.is_wanted)

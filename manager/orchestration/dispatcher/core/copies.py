@@ -85,8 +85,9 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
 def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: bool) -> None:
     """Store the result of `compare`, and stop the tasks that wait for a copy that is now lost.
 
-    Their successors wait without a node, so that the data can be recovered on any node. A task that
-    is already running may have the only remaining access to the files, and is left alone.
+    Their successors wait without a node, so that the data can be recovered on any node. A node also
+    blocks tasks in the state STARTING. A task that is already running may have the only remaining
+    access to the files, and is left alone.
     """
     volume = tx.named(Volume, name)
     if volume is None:
@@ -97,7 +98,7 @@ def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: 
     if set(changed.lost) <= set(volume.lost):
         return
     for task in find_mounting_tasks(tx, name, disk.node_id):
-        if order(task.status.state) < order(TaskState.STARTING):
+        if order(task.status.state) < order(TaskState.RUNNING):
             is_canceled = task.desired_state is DesiredState.READY
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN, is_canceled=is_canceled))
             service = tx.get(Service, task.service_id)
