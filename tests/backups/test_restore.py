@@ -114,7 +114,7 @@ def test_restore_in_place_by_time(shop: Shop, options: dict[str, Any]) -> None:
 
     assert shop.shell(f"cat {ORDERS}; ls -A /srv/data").split() == ["first", "orders"]
     assert shop.task("web")["id"] != web
-    assert shop.list_files("orders") == ["first"]
+    assert shop.list_files("orders") == ["current", "first"]
 
 
 def test_data_that_crashes_the_service_is_reverted(shop: Shop) -> None:

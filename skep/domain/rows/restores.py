@@ -123,6 +123,17 @@ class Restore(Struct, frozen=True, kw_only=True):
         return any(part.discards_previous for part in self.parts)
 
     @property
+    def has_dumps_left(self) -> bool:
+        """Whether the current part has another dump after the current one."""
+        return self.dump_index + 1 < len(self.parts[self.part_index].dumps)
+
+    @property
+    def loader(self) -> str:
+        """The name of the service behind the current run, for messages."""
+        part = self.parts[self.part_index]
+        return part.dumps[self.dump_index].service if self.has_dumps_left else part.service
+
+    @property
     def has_displaced_data(self) -> bool:
         """Whether the node must revert the restore before the previous data is usable again."""
         return self.is_swapped and self.target is RestoreTarget.EXISTING

@@ -94,7 +94,7 @@ def list_mounted_paths(view: View, part: RestorePart) -> tuple[str, ...]:
 
     A dump's directory is not one of them, because it is initialized as on a first start.
     """
-    source = view.named(Volume, part.replaces)
+    source = view.named(Volume, part.replaces or part.volume)
     users = () if source is None else list_users(view, source, None, {})
     mounts = (mount for user in users for mount in user.mounts)
     # A task cannot start without a file that it mounts.

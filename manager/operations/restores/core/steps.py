@@ -143,7 +143,7 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
             parts[index] = replace(parts[index], discards_previous=True)
         step.update(parts=tuple(parts), part_index=index + 1)
         _wait(step, None)
-    elif step.phase is OperationPhase.LOADING and restore.check and not _has_dumps_left(restore):
+    elif step.phase is OperationPhase.LOADING and restore.check and not restore.has_dumps_left:
         enter(step, OperationPhase.CHECKING, restore.part_index)
     else:
         enter(step, OperationPhase.FLUSHING, restore.part_index)
@@ -182,15 +182,6 @@ def _await_job(step: Step[Restore]) -> None:
 
 def _has_parts_left(restore: Restore) -> bool:
     return any(part.has_data for part in restore.parts[restore.part_index :])
-
-
-def _has_dumps_left(restore: Restore) -> bool:
-    return restore.dump_index + 1 < len(restore.parts[restore.part_index].dumps)
-
-
-def _name_loader(restore: Restore) -> str:
-    part = restore.parts[restore.part_index]
-    return part.dumps[restore.dump_index].service if _has_dumps_left(restore) else part.service
 
 
 def _is_overdue(step: Step[Restore]) -> bool:
@@ -309,7 +300,7 @@ def _watch_run(step: Step[Restore]) -> None:
     restore = step.state
     task, run = runs.get_task(step.tx, restore), step.tx.get(Service, restore.run_id)
     part = restore.parts[restore.part_index]
-    subject = f"the temporary task of {_name_loader(restore)}"
+    subject = f"the temporary task of {restore.loader}"
     if task is None or run is None or run.one_off is None:
         raise failed_precondition(f"{subject} was removed")
     if task.is_terminal or not task.is_wanted:
@@ -328,7 +319,7 @@ def _watch_run(step: Step[Restore]) -> None:
 
 def _await_flush(step: Step[Restore]) -> None:
     tx, restore = step.tx, step.state
-    task, name = runs.get_task(tx, restore), _name_loader(restore)
+    task, name = runs.get_task(tx, restore), restore.loader
     if not runs.stop_run(tx, restore):
         if _is_overdue(step) and is_node_down(tx, restore):
             raise failed_precondition("the node is down")
@@ -346,7 +337,7 @@ def _await_flush(step: Step[Restore]) -> None:
             "incomplete; check its stop_signal and stop_grace_period"
         )
     runs.remove_run(tx, restore)
-    if _has_dumps_left(restore):
+    if restore.has_dumps_left:
         runs.start_run(step, restore.parts[restore.part_index], restore.dump_index + 1)
         enter(step, OperationPhase.PREPARING, restore.part_index)
     else:
