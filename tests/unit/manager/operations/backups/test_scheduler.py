@@ -110,6 +110,7 @@ class Leader:
         self.disconnected: set[str] = set()
         self.execs = mock.Mock(env=env, store=self.store, cluster_id="this")
         self.execs.leader.node_id = None
+        self.execs.leader.awaits_nodes = lambda: False
         self.execs.leader.dispatcher.session_of = lambda node_id: node_id not in self.disconnected
 
     def start(self) -> None:
