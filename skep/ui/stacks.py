@@ -241,7 +241,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
     for name in plan.files_created:
         yield f"{name} will be created"
     yield from mount_notes(plan.mounts)
-    yield from plan.data_notes
+    yield from (*plan.path_notes, *plan.data_notes)
     for new, old in plan.renamed:
         yield f"{new} will replace {old} and take over its data"
     for service in plan.services:

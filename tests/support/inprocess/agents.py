@@ -13,6 +13,7 @@ from skep.api import codec
 from skep.domain.base import NodeId, Struct, TaskId, replace
 from skep.domain.messages import endpoints, session
 from skep.domain.messages.logs import LogLine, LogStream
+from skep.domain.messages.paths import PathResponse
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     NodeDescription,
@@ -232,6 +233,9 @@ class Agent:
                 request_id=message.image.request_id, digest="" if error else digest, error=error
             )
             await _send(stream, session.WorkerMessage(image=response))
+        if message.paths is not None:
+            probe = PathResponse(request_id=message.paths.request_id)
+            await _send(stream, session.WorkerMessage(paths=probe))
         for volume in message.directive.removed_volumes if message.directive else ():
             deleted = session.VolumeDeleted(
                 id=volume.id, engine=volume.engine, requested_at_ns=volume.requested_at_ns
