@@ -226,7 +226,7 @@ async def _run(
     volumes = VolumeOperations(env, engines.storage, engines.docker, launcher, images.streams)
     removals = VolumeRemovals(
         env,
-        lambda volume: agent.jobs.remove(volumes.remove, volume),
+        lambda volume: agent.jobs.remove(volumes.remove, volume, volumes.remove_retained),
         lambda: agent.view.core,
         lambda deleted: agent.report_volume(deleted),
     )

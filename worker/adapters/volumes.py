@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from skep.domain.base import replace
 from skep.domain.messages.execution import (
     ExecOutput,
     ExecSpec,
@@ -35,10 +36,12 @@ from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.directories import (
     ENGINE_RETENTION,
+    VOLUMES,
     backup_state_directory,
     delete,
     delete_files,
     has_workspace,
+    restore_workspace,
 )
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import MountSource, VolumeSpec
@@ -168,15 +171,28 @@ class VolumeOperations:
                 state = backup_state_directory(self._storage.places, removed.name)
                 await self._work.in_thread(delete, state)
 
+    async def remove_retained(self, removed: RemovedVolume) -> None:
+        """Delete only the copies that were set aside from a volume of `removed.engine`."""
+        if removed.engine == PROCESS:
+            directory = Path(self._storage.places.own, VOLUMES, restore_workspace(removed.name))
+        elif self._docker is not None:
+            directory = Path(await self._docker.get_data_root(), ENGINE_RETENTION, removed.name)
+        else:
+            raise Retryable("the Docker engine is not available on this node")
+        # An agent without root may have no access to the engine's directories.
+        if await self._work.in_thread(os.path.isdir, directory):
+            await self._work.in_thread(delete, directory)
+
     async def _remove_from_engine(self, docker: DockerEngine, removed: RemovedVolume) -> None:
         if not removed.spares_retained:
             await docker.remove_volume(removed.name)
-            retained = Path(await docker.get_data_root(), ENGINE_RETENTION, removed.name)
-            if await self._work.in_thread(os.path.isdir, retained):
-                await self._work.in_thread(delete, retained)
+            await self.remove_retained(replace(removed, engine=DOCKER))
             return
         directory = await docker.get_volume_directory(removed.name)
-        if bool(directory) and await self._work.in_thread(has_workspace, Path(directory)):
+        must_stay = (
+            await self._work.in_thread(has_workspace, Path(directory)) if directory else False
+        )
+        if must_stay:
             # The engine would delete the workspace with the volume.
             await self._work.in_thread(delete_files, Path(directory), True)
         else:

@@ -34,6 +34,8 @@ from skep.worker.storage.core.copies import BACKUP_IDS_LIMIT, Marker, ReplacedFi
 
 log = logging.getLogger(__name__)
 
+Delete = Callable[[RemovedVolume], Awaitable[None]]
+
 
 class Access(enum.Enum):
     """What a job does with a copy."""
@@ -139,11 +141,11 @@ class CheckedJobs:
         return await self._start(checked, partial(start, job))
 
     async def remove(
-        self, delete: Callable[[RemovedVolume], Awaitable[None]], volume: RemovedVolume
+        self, delete: Delete, volume: RemovedVolume, delete_retained: Delete | None = None
     ) -> None:
         """Delete a removed volume with `delete`, unless the node has other files under its name.
 
-        Raises Retryable or OSError if that cannot be determined.
+        In that case, only its retained copies are deleted. Raises Retryable or OSError on failure.
         """
         inventory = await self._select(volume.engine, volume.name)
         if inventory is None:
@@ -159,6 +161,8 @@ class CheckedJobs:
                 is_recorded = volume.copy.id in ("", marker and marker.id)
             if not is_recorded:
                 log.warning("volume=%s deleted=no why=it is not the recorded copy", volume.name)
+                if delete_retained is not None and not volume.spares_retained:
+                    await delete_retained(replace(volume, engine=inventory.engine))
                 return
         await delete(replace(volume, engine=inventory.engine) if found else volume)
         async with inventory.lock:

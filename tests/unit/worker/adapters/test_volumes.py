@@ -22,6 +22,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.adapters.volumes import _SCRIPTS, VolumeOperations
 from skep.worker.engine.protocol import Execution
+from skep.worker.storage.adapters.directories import restore_workspace
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.worker.engine.process.adapters.harness import new_env
@@ -90,6 +91,23 @@ def test_symlink_in_place_of_shared_volume_is_not_followed(tmp_path: Path, repla
             assert output == b""
             assert "is reached through a symbolic link" in end.problem
         assert os.listdir(canary.parent) == ["canary"]
+
+    run_with_volumes(tmp_path, body)
+
+
+@pytest.mark.parametrize("spared", ["files", "retained", "nothing"])
+def test_removal_deletes_the_files_and_the_retained_copies(tmp_path: Path, spared: str) -> None:
+    volume = tmp_path / "volumes/data"
+    retained = volume.with_name(restore_workspace("data")) / "_kept-op"
+
+    async def body(volumes: VolumeOperations) -> None:
+        (volume / "file").touch()
+        retained.mkdir(parents=True)
+        removed = RemovedVolume(id=VolumeId("v"), name="data", engine=PROCESS)
+        remove = volumes.remove_retained if spared == "files" else volumes.remove
+        await remove(replace(removed, spares_retained=spared == "retained"))
+        assert (volume / "file").exists() == (spared == "files")
+        assert retained.exists() == (spared == "retained")
 
     run_with_volumes(tmp_path, body)
 
