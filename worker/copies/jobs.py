@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import enum
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -10,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import replace
+from skep.domain.base import lookup, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import (
     ExecOutput,
@@ -25,7 +26,7 @@ from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import Mount, MountKind
-from skep.domain.storage import is_directory_volume
+from skep.domain.storage import is_directory_volume, normalize_path
 from skep.errors import Rejected, Retryable
 from skep.worker.copies.inventory import Inventory
 from skep.worker.engine.protocol import Execution
@@ -184,15 +185,29 @@ class CheckedJobs:
                 break
         return inventory
 
+    async def _select_device(self, job: _Job) -> tuple[Inventory | None, _Job]:
+        """Redirect a job to the host path behind its volume, whose directory a restore replaces."""
+        path = normalize_path(lookup(job.mount.driver_options, "device") or "/")
+        for inventory in sorted(self._inventories.values(), key=lambda i: i.engine != job.engine):
+            if path in inventory.known:
+                async with inventory.lock:
+                    await inventory.scan((path,))
+                if inventory.identify(path) is not None:
+                    mount = Mount(kind=MountKind.BIND, source=path, target=path)
+                    return inventory, dataclasses.replace(job, mount=mount, expected=None)
+        return None, job
+
     async def _start(self, job: _Job, start: Callable[[], Awaitable[Execution]]) -> Execution:
         name = job.mount.source
         is_local = VOLUME_NAME.fullmatch(name) and is_directory_volume(job.mount)
         is_checked = is_local and job.access is not Access.NONE
         inventory = await self._select(job.engine, name) if is_checked else None
+        if not is_local and job.access in (Access.REPLACE, Access.REVERT):
+            inventory, job = await self._select_device(job)
         if inventory is None:
             return await start()
         async with inventory.lock:
-            await inventory.scan((name,))
+            await inventory.scan((job.mount.source,))
             copy_id = await _begin(inventory, job)
         return _CheckedExecution(await start(), partial(_finish, inventory, job, copy_id))
 
