@@ -36,7 +36,7 @@ def describe_abandoned_data(
     ]
     if old is None:
         return list(_describe_leftovers(new, own, nodes))
-    lines = []
+    lines: list[str] = []
     mounted = [storage for storage in storage_of(new) if storage.name]
     for storage in storage_of(old):
         if storage.name and not storage.is_behind_volume:

@@ -28,7 +28,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, serving
 from tests.trace.support.operations import IDS, advance_operations, get_latest
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import DATA, db, deploy, run
+from tests.trace.test_partial_rollback import DATA, START_FIRST, db, deploy, run
 from tests.trace.test_stack_lifecycle import request
 from tests.trace.test_stack_order import ONCE, service
 from tests.trace.test_storage_handover import BIND
@@ -92,7 +92,7 @@ def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
     run_until(stage)
     stage.roll_back("db")
     assert nodes(stage) == {"n2"}
-    deploy(stage, db(1, replicas=4))
+    deploy(stage, db(1, replicas=4, update=START_FIRST))
     assert "n1" not in nodes(stage)
     stage.remove_stack()
     run(stage)
@@ -110,7 +110,7 @@ def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
     deploy(stage, db(1))
     start(stage)
     run_until(stage, OperationPhase.COPYING)
-    deploy(stage, db(1, replicas=4))
+    deploy(stage, db(1, replicas=4, update=START_FIRST))
     assert "n2" not in nodes(stage)
 
 

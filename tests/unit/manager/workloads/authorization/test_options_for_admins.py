@@ -275,7 +275,7 @@ def test_every_restricted_option_has_a_test_case() -> None:
 )
 def test_options_that_grant_node_access_are_admin_only(run: dict[str, Any], expected: str) -> None:
     world = World()
-    request = deployment("shop", spec("shop_web", **run))
+    request = deployment("shop", replace(spec("shop_web", **run), replicas=2))
     message = world.expect_denied(deploy_stack, request, EVERYWHERE)
     assert expected in message
     assert "spec.task.run." in message
@@ -359,7 +359,7 @@ def test_process_volume_outside_data_directories_is_admin_only(target: str) -> N
     def process(at: str) -> ServiceSpec:
         mount = Mount(kind=MountKind.VOLUME, source="shop_data", target=at)
         run = RunSpec(command=("x",), user="nobody", mounts=(mount,))
-        return ServiceSpec(name="shop_job", task=TaskSpec(run=run))
+        return ServiceSpec(name="shop_job", task=TaskSpec(run=run), replicas=3)
 
     world = World()
     request = deployment("shop", process(target))

@@ -75,7 +75,7 @@ def with_run(old: ServiceSpec, **fields: Any) -> ServiceSpec:
 )
 def test_deployer_cannot_mount_volume_defined_by_admin_service(mount: Mount) -> None:
     world = World()
-    world.deploy(spec("shop_agent", mounts=(volume(driver_options=BIND),)))
+    world.deploy(replace(spec("shop_agent", mounts=(volume(driver_options=BIND),)), replicas=3))
     added = (world.service("shop_agent").spec, spec("shop_new", mounts=(mount,)))
     for services in (added, (spec("shop_agent", mounts=(mount,)),)):
         request = deployment("shop", *services)
@@ -109,7 +109,7 @@ def test_assignment_is_confined_if_deployer_chose_what_runs() -> None:
         assert assignment is not None
         return assignment.is_confined
 
-    admin_spec = with_run(world.service("shop_web").spec, mounts=(volume(),))
+    admin_spec = replace(with_run(world.service("shop_web").spec, mounts=(volume(),)), replicas=3)
     assert not is_confined_after(ADMIN, admin_spec)
     assert not is_confined_after(DEPLOYER, replace(admin_spec, replicas=2))
     restarted = replace(admin_spec, task=replace(admin_spec.task, force_update=1))
