@@ -109,6 +109,7 @@ class OperationController(Reconciler):
             learners=leader.learners(),
             releases=leader.releases,
             is_connected=lambda node_id: bool(dispatcher and dispatcher.session_of(node_id)),
+            has_reported=lambda node: bool(dispatcher and dispatcher.copies.has_recorded(node)),
             has_client=lambda operation_id: operation_id in self._execs.clients,
         )
         return Step(tx, operation_id, self.env.ids.new_id, facts)

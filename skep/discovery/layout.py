@@ -61,7 +61,13 @@ class Layout:
     @property
     def has_tasks(self) -> bool:
         """Whether an agent has run on this machine."""
-        return (self.agent_state / "agent").exists()
+        directory = self.agent_state / "agent"
+        return directory.exists() and list(directory.glob("*")) != [self.copy_records]
+
+    @property
+    def copy_records(self) -> Path:
+        """The directory in which the agent records the identities of volumes and bind mounts."""
+        return self.agent_state / "agent/copies"
 
     def config_file(self, unit: str) -> Path:
         """Return the path of a unit's configuration file."""

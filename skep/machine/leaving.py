@@ -38,11 +38,13 @@ class Cleanup:
 
     Attributes:
         leftovers: What could not be removed, and why.
+        is_cluster_lost: Whether no manager of the node's cluster has responded.
     """
 
     def __init__(self, *, force: bool) -> None:
         self.force = force
         self.leftovers: list[str] = []
+        self.is_cluster_lost = False
 
     @contextlib.contextmanager
     def removing(self, subject: str) -> Iterator[None]:
@@ -107,6 +109,12 @@ def leave(paths: Layout, cleanup: Cleanup) -> None:
         _clean_network(paths, agent)
     with cleanup.removing(f"the {MANAGER} unit"):
         host.stop(paths, MANAGER)
+    kept = _list_surviving_data(paths) if cleanup.is_cluster_lost else []
+    if kept:
+        cleanup.leftovers.append(
+            f"{' and '.join(map(str, kept))}: a restored cluster needs the volumes of processes "
+            "and the identities of bind mounts; delete them unless this machine will join one"
+        )
     # The configuration is deleted last, so that an interrupted command can be retried.
     for path in (
         paths.manager_state,
@@ -119,7 +127,13 @@ def leave(paths: Layout, cleanup: Cleanup) -> None:
         paths.config_file(AGENT),
     ):
         with cleanup.removing(str(path)):
-            delete_local_files(path)
+            delete_local_files(path, kept)
+
+
+def _list_surviving_data(paths: Layout) -> list[Path]:
+    """Return what lets a restored cluster prefer this machine's data to its backups."""
+    directories = (paths.agent_state / "volumes", paths.copy_records)
+    return [directory for directory in directories if any(directory.glob("[!.]*"))]
 
 
 def is_removed(error: Exception) -> bool:
@@ -150,6 +164,9 @@ def _leave_cluster(paths: Layout, name: str, cleanup: Cleanup, *, may_have_tasks
             return
         is_rejected = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
         if cleanup.force:
+            cleanup.is_cluster_lost = not is_rejected and not (
+                isinstance(error, CallError) and DUPLICATE in error.details
+            )
             is_last = is_rejected and len(managers) <= 1
             # The record of a duplicate belongs to the original node.
             if not (isinstance(error, CallError) and DUPLICATE in error.details) and not is_last:
@@ -250,8 +267,8 @@ def _run_module(module: str, *arguments: str) -> None:
         raise OperationError("; ".join(problems or lines[-1:]))
 
 
-def delete_local_files(path: Path) -> None:
-    """Delete a file or a directory tree, except for the file systems that are mounted inside it.
+def delete_local_files(path: Path, kept: Collection[Path] = ()) -> None:
+    """Delete a file or a directory tree, except for `kept` and the mounts inside it.
 
     A volume that is still mounted may hold the data of other nodes.
 
@@ -267,12 +284,15 @@ def delete_local_files(path: Path) -> None:
     # The state directory itself may be a dedicated disk, or a link to one.
     is_retained = path.is_dir() and (is_link or path in mounts)
     mounts.discard(path)
-    holders = {parent for mount in mounts for parent in mount.parents}
+    kept = {directory.parent.resolve() / directory.name for directory in kept}
+    holders = {parent for mount in (*mounts, *kept) for parent in mount.parents}
     problems: list[str] = []
     pending = [path]
     while pending:
         current = pending.pop()
         with _collecting(problems, current):
+            if current in kept:
+                continue
             if current in mounts:
                 problems.append(f"{current} is still mounted")
             elif current in holders or (current == path and is_retained):

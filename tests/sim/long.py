@@ -123,6 +123,7 @@ SCENARIOS = {
     "copies": "tests.sim.scenarios.copies:copies",
     "reverted": "tests.sim.scenarios.reverts:reverted",
     "reverted-with-agent": "tests.sim.scenarios.reverts:reverted_with_agent",
+    "survivors": "tests.sim.scenarios.reverts:survivors",
     "false-report": "tests.sim.scenarios.reverts:false_report",
     "duplicates": "tests.sim.scenarios.duplicate_nodes:locked_out",
     "duplicate-accepted": "tests.sim.scenarios.duplicate_nodes:accepted",

@@ -193,6 +193,7 @@ STEPS = (
     "reverted-with-agent",
     "false-report",
     "retention",
+    "survivors",
     "stranded-restore",
     "stable-addresses",
     "stacks",

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from skep.domain.base import NodeId, Struct, replace
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.operations import Operation, OperationClaim, OperationPhase, OperationWait
 from skep.manager.database.store.core.authors import author_of
@@ -41,6 +42,8 @@ class LeaderFacts(NamedTuple):
     """The Skep version that each manager has last reported, by node ID."""
     is_connected: Callable[[NodeId], bool] = lambda node_id: True
     """Returns whether a node has a session with this leader."""
+    has_reported: Callable[[Node], bool] = lambda node: True
+    """Returns whether the database reflects the copies on a node's disk."""
     has_client: Callable[[str], bool] = lambda operation_id: True
     """Returns whether the stream that started an operation is still open on this leader."""
 

@@ -49,6 +49,12 @@ class CopyTracker:
         self._due: dict[str, dict[NodeId, set[str]]] = {}
         self._is_writing = False
 
+    def has_recorded(self, node: Node) -> bool:
+        """Return whether the database reflects a report from each of a node's engines."""
+        is_complete = self._disks.get(node.id, {}).keys() >= set(node.description.engines)
+        is_idle = not (self._due or self._is_writing)
+        return is_complete and is_idle
+
     def reported(self, node_id: NodeId, report: CopyReport) -> None:
         """Replace a node's report for one engine."""
         disks = self._disks.setdefault(node_id, {})

@@ -147,7 +147,7 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         tasks = ", ".join(services) if services else "tasks that mount it"
         print(
             f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "
-            "will not start until you run one of:"
+            "will not start until its machine rejoins with the data, or you run one of:"
         )
         if not volume.is_bind:
             print(f"    skep volume import {shlex.quote(volume.name)} FILE")

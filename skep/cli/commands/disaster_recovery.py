@@ -70,7 +70,7 @@ def load(source: str, options: RecoveryOptions, nodes: int | None = None) -> Clu
     asyncio.run(check_worker_access(database, destination, key))
     _print_contents(database)
     count = nodes or len(list_active_nodes(database.tables)) or 1
-    return ClusterBackup(database, destination, path, count)
+    return ClusterBackup(database, destination, path, count, is_time_chosen=at_ns is not None)
 
 
 def reject_destination_flags(options: RecoveryOptions, nodes: int | None) -> None:

@@ -132,7 +132,7 @@ async def _restore(
 async def _use_old_files(cluster: Cluster, plan: RecoveryPlan, node: str) -> None:
     if not (plan.can_use_old_files or node):
         raise Failure(f"{UNCHANGED}: {plan.old_files}", Exit.REFUSED)
-    node = node or plan.old_node
+    node = node or plan.surviving_node or plan.old_node
     for name in plan.volumes:
         if not name.startswith("/"):
             # This fails if the node has no files for the volume.

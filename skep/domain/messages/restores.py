@@ -71,6 +71,8 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     """All services that use them."""
     old_node: str = ""
     """The name of the node that had the data, or "" for a shared volume."""
+    surviving_node: str = ""
+    """The node that has reported the old files, which may have rejoined under another name."""
     old_files: str = ""
     """How to continue with the old files, which loses nothing."""
     can_use_old_files: bool = False

@@ -124,6 +124,20 @@ class RecordedCopy(Struct, frozen=True, kw_only=True):
         return self.state is CopyState.DIVERGED and self.decision is not CopyDecision.ACCEPT
 
 
+class Survivor(Struct, frozen=True, kw_only=True):
+    """Files that a node has under the name of a volume that was lost with a node or a cluster.
+
+    The fields are those of `LocalCopy`.
+    """
+
+    node_id: NodeId
+    engine: str
+    id: str = ""
+    foreign_user: str = ""
+    last_writer: CopyWriter | None = None
+    backup_ids: tuple[str, ...] = ()
+
+
 class ExpectedCopy(Struct, frozen=True, kw_only=True):
     """The copy that a task or a job may use, which its node compares with the disk.
 

@@ -29,7 +29,7 @@ from skep.domain.base import (
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.copies import CopyState, LossCause, RecordedCopy, RetainedCopy
+from skep.domain.rows.copies import CopyState, LossCause, RecordedCopy, RetainedCopy, Survivor
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
@@ -681,6 +681,15 @@ class LostVolume(Struct, frozen=True, kw_only=True):
     """Where the slot continues if the copy returns. Set only if the node has reported the loss."""
     is_adopted: bool = False
     """The lost copy's `RecordedCopy.is_adopted`."""
+    engine: str = ""
+    old_copy_nodes: tuple[str, ...] = ()
+    """The names of the nodes that were known to have outdated copies."""
+    saved_at_ns: int = 0
+    """After a cluster restore, the time of the restored database."""
+    uses_survivor: bool = False
+    """Whether the slot continues by itself if its copy turns up in a restored cluster."""
+    prefers_backup: bool = False
+    """Whether a user has asked for the data of an earlier time."""
 
 
 class AnonymousMount(Struct, frozen=True, kw_only=True):
@@ -725,6 +734,8 @@ class Volume(Object, frozen=True, kw_only=True):
     labels: Pairs = ()
     lost: tuple[LostVolume, ...] = ()
     """The slots that have lost their copy."""
+    survivors: tuple[Survivor, ...] = ()
+    """The files that may be the data of those slots."""
     owner: str = ""
     former_locations: tuple[VolumeLocation, ...] = ()
     """Previous locations that still hold files after their slots moved."""

@@ -9,6 +9,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.census import Census
 from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
 from skep.manager.orchestration.services import ahead
+from skep.manager.orchestration.volumes import survivors
 from skep.manager.workloads.stacks.core import dependencies
 from tests.sim.ablations.ablation import Ablation
 
@@ -36,9 +37,23 @@ def _wait_for_dependencies(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(dependencies, "is_release_ahead", lambda *_: False)
 
 
+def _trust_every_writer(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(survivors, "_is_known", lambda *_: True)
+
+
+def _ignore_survivors(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(survivors, "find_survivor", lambda *_: None)
+
+
 _REPLACED = ("has started a replacement",)
 
 REVERTS = {
+    "a copy of an unknown release needs a decision": Ablation(
+        _trust_every_writer, "survivors", range(1), ("was downgraded",)
+    ),
+    "a restored cluster uses surviving copies": Ablation(
+        _ignore_survivors, "survivors", range(1), ("are running",)
+    ),
     "positions are compared by lineage": Ablation(
         _compare_only_versions, "reverted", range(1), ("has changed the tasks",)
     ),

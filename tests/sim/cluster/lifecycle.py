@@ -37,7 +37,8 @@ async def restore(cluster: SimCluster, backup: ClusterBackup, survivor: Worker |
     for worker in cluster.workers:
         if worker is not survivor:
             cut_power(worker)
-            _replace_disk(worker.agent)
+            # As `skep leave` does if the cluster is lost.
+            _replace_disk(worker.agent, kept="copies/")
             _replace_disk(worker.proxy)
     managers = cluster.processes[: len(cluster.control_addresses)]
     for process in managers:
@@ -68,6 +69,8 @@ def cut_power(worker: Worker) -> None:
     worker.proxy.crash(is_power_lost=True)
 
 
-def _replace_disk(process: SimNode) -> None:
-    world = process.world
+def _replace_disk(process: SimNode, kept: str = "") -> None:
+    world, old = process.world, process.disk
     process.disk = SimDisk(process.name, world.rng(f"new disk:{process.name}"), world.trace)
+    if kept:
+        process.disk.copy_from(old, below=kept)

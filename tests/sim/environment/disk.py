@@ -155,9 +155,10 @@ class SimDisk:
             self._damaged.add(path)
             self._trace.fault("damage", f"{self.name} {path} {len(content.visible)}B {len(data)}B")
 
-    def copy_from(self, source: SimDisk) -> None:
-        """Take a snapshot of another disk's files."""
-        for path, content in source._files.items():
+    def copy_from(self, source: SimDisk, below: str = "") -> None:
+        """Take a snapshot of another disk's files with this path prefix."""
+        for path in filter(lambda path: path.startswith(below), source._files):
+            content = source._files[path]
             self._files[path] = _Content(bytearray(content.visible), [], bytearray(content.visible))
 
     def _tear(self, path: str, content: _Content) -> None:

@@ -73,6 +73,9 @@ async def _restore(world: World, cluster: SimCluster) -> Cluster:
     lifecycle.cut_power(missing)
     cluster.processes.remove(missing.agent)
     cluster.processes.remove(missing.proxy)
+    for worker in cluster.workers:
+        lifecycle.cut_power(worker)
+        worker.volumes.local.clear()
     await lifecycle.restore(cluster, backup, survivor=missing)
     return connect(cluster.control_addresses, env=world.node("admin").boot(), deadline_s=WITHIN_S)
 

@@ -11,10 +11,12 @@ from unittest import mock
 
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS, TaskId, replace
+from skep.domain.rows.backups import BackupDestination
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.positions import HeldTask, StatePosition
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import (
+    DOCKER,
     Placement,
     Port,
     RestartPolicy,
@@ -25,10 +27,11 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.operations.recovery.core.database import ClusterBackup
 from skep.manager.orchestration.endpoints.core.reverts import REGISTRATION_S
 from skep.worker.agent import agent
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
-from tests.sim.cluster.lifecycle import read_tables
+from tests.sim.cluster.lifecycle import back_up, read_tables, restore
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.reverts import revert, take_snapshot
 from tests.sim.environment.world import Violation, World
@@ -218,3 +221,41 @@ async def false_report(world: World) -> None:
         await _until_running(cluster, ("db", "v2", "w1"), ("new", "v1", "w1"), ("own", "v1", "w2"))
         await client.nodes.remove("w2", force=True)
         await _until_ahead(cluster)
+
+
+async def survivors(world: World) -> None:
+    """Restore the managers from a backup, while the workers keep their volumes and host paths.
+
+    Even seeds restore from a destination. One service was upgraded after the backup.
+    """
+    with errors_are_problems(world):
+        cluster = SimCluster(world, managers=1, workers=3, has_storage=True)
+        client = await start_cluster(cluster)
+        bind = Mount(kind=MountKind.BIND, source="/srv/files", target="/data")
+        run = RunSpec(image="files", command=("v1",), mounts=(bind,))
+        files = ServiceSpec(name="files", task=TaskSpec(engine=DOCKER, run=run))
+        await client.nodes.update("w1", availability=Availability.PAUSE)
+        for spec in (_spec("db", "v1"), files, _spec("app", "v1", "w3")):
+            await client.services.create(spec)
+        await world.eventually(
+            "all run", lambda: len(_list_running(cluster)) == 3, within_s=WITHIN_S
+        )
+        backup = ClusterBackup(back_up(cluster))
+        if world.seed % 2 == 0:
+            backup = ClusterBackup(backup.database, BackupDestination(id="s3"), "cluster", 3)
+        intact = [task[:3] for task in _list_running(cluster) if task[0] != "app"]
+        await client.services.update("app", _spec("app", "v2", "w3"))
+        await _until_running(cluster, *intact, ("app", "v2", "w3"))
+        await restore(cluster, backup, survivor=None)
+
+        def check() -> None:
+            if any(task[:2] == ("app", "v1") for task in _list_running(cluster)):
+                raise Violation("a service was downgraded")
+
+        world.always(check)
+        await _until_running(cluster, *intact)
+        await asyncio.sleep(5.0)
+        plan = await client.restores.plan_recovery("app")
+        await client.services.update("app", _spec("app", "v2", "w3"))
+        await client.volumes.renew("app", node=plan.surviving_node)
+        await _until_running(cluster, *intact, ("app", "v2", "w3"))

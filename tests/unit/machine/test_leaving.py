@@ -52,6 +52,20 @@ def test_record_remains_while_tasks_may_be_running(
     assert ("Leave" in calls, "skep node rm n1" in leftovers) == (not is_stuck, is_stuck)
 
 
+@pytest.mark.parametrize("is_reachable", [False, True])
+def test_volumes_and_identities_outlive_a_lost_cluster(
+    paths: Layout, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
+) -> None:
+    if is_reachable:
+        monkeypatch.setattr(leaving, "_call", lambda paths, method, force: None)
+    data = paths.agent_state / "volumes/db/data"
+    data.mkdir(parents=True)
+    (paths.copy_records / "docker").mkdir(parents=True)
+    (paths.agent_state / "agent/state").touch()
+    assert ("volumes of processes" in force_leave(paths)) is not is_reachable
+    assert data.exists() is paths.copy_records.exists() is not is_reachable
+
+
 def test_clone_without_configuration_still_identifies_itself(
     paths: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:

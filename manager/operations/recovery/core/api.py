@@ -21,7 +21,7 @@ from skep.explain.operations import describe_wait
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step, create
-from skep.manager.operations.recovery.core import status
+from skep.manager.operations.recovery.core import status, survivors
 from skep.manager.operations.recovery.core.database import build_operation
 from skep.manager.operations.recovery.core.reverts import discard_newer_state
 
@@ -71,7 +71,9 @@ def resume_cluster(
             )
         # Labels attract tasks and their secrets, so a name must not grant them indefinitely.
         tx.update(replace(settings, is_paused=False, node_labels=()))
-    return ResumeClusterResponse(problems=() if active is None else status.list_problems(active))
+    problems = () if active is None else status.list_problems(active)
+    bypassed = survivors.list_bypassed_copies(tx)[: status.LINES_LIMIT]
+    return ResumeClusterResponse(problems=(*problems, *bypassed))
 
 
 def _find_latest(tx: Transaction, new_id: NewId) -> Step[Recovery] | None:

@@ -18,7 +18,7 @@ from skep.domain.rows.backups import (
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import LostVolume, Service, Task, Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import (
     Operation,
     OperationKind,
@@ -38,7 +38,7 @@ from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.orchestrator.core.slots import is_done
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
-from skep.manager.workloads.resources.core.losses import restore_database
+from skep.manager.workloads.resources.core.losses import as_lost, restore_database
 
 OPERATION_ID = "recovery"
 """The ID of the recovery with which a restored cluster starts."""
@@ -55,6 +55,8 @@ class ClusterBackup(NamedTuple):
     path: str = ""
     """The repository that the database was read from."""
     node_count: int = 1
+    is_time_chosen: bool = False
+    """Whether the user has asked for the data of that time, even if newer data has survived."""
 
 
 def list_active_nodes(view: View) -> list[Node]:
@@ -122,8 +124,22 @@ def build_database(
             for path in stack.host_paths
         )
         new.put(replace(stack, host_paths=tuple(paths)))
-    _lose_global_volumes(old, new)
+    _lose_global_volumes(old, new, backup.database.wall_ns)
+    if backup.is_time_chosen:
+        _prefer_backups(new)
     return database
+
+
+def _prefer_backups(new: Tables) -> None:
+    """Keep the volumes that have backups from continuing with a surviving copy."""
+    series_ids = {row.series_id for row in new.all(Backup) if row.repository.node_id is None}
+    volume_ids = {series.volume_id for series in new.all(BackupSeries) if series.id in series_ids}
+    for volume in filter(None, [new.get(Volume, volume_id) for volume_id in sorted(volume_ids)]):
+        lost = (
+            replace(entry, uses_survivor=False, prefers_backup=True) if entry.node_name else entry
+            for entry in volume.lost
+        )
+        new.put(replace(volume, lost=tuple(lost)))
 
 
 def build_operation(operation_id: str, recovery: Recovery) -> Operation:
@@ -172,14 +188,16 @@ def _list_completed_tasks(old: View, service: Service) -> list[Task]:
     ]
 
 
-def _lose_global_volumes(old: View, new: Tables) -> None:
+def _lose_global_volumes(old: View, new: Tables, saved_at_ns: int) -> None:
     """Mark global services' volumes as lost if they have backups, or they would start empty."""
     series_ids = {row.series_id for row in old.all(Backup) if row.repository.node_id is None}
     names = {series.volume for series in old.all(BackupSeries) if series.id in series_ids}
     services = {row.name for row in old.all(Service) if row.spec.mode is ServiceMode.GLOBAL}
     for saved in old.all(Volume):
         lost = [
-            LostVolume(service_name=location.service_name, slot=location.slot, node_name=node.name)
+            replace(
+                as_lost(saved, location, node.name), saved_at_ns=saved_at_ns, uses_survivor=True
+            )
             for location in saved.locations
             if location.service_name in services and (node := old.get(Node, location.node_id))
         ]

@@ -25,8 +25,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import Step, list_children, list_states
-from skep.manager.operations.recovery.core import status
-from skep.manager.operations.recovery.core.database import list_active_nodes
+from skep.manager.operations.recovery.core import status, survivors
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.operations.restores.core.lost import restore_lost_volumes
 from skep.manager.workloads.resources.core import holds
@@ -48,14 +47,17 @@ def advance(step: Step[Recovery]) -> None:
     """Take the next step of a recovery, if one is due."""
     tx, recovery = step.tx, step.state
     if step.phase is OperationPhase.QUEUED:
-        if len(list_active_nodes(tx)) >= recovery.node_count:
+        if status.find_pending_step(step) is None:
             step.update(storage_error=_enable_storage(tx) if recovery.has_shared_storage else "")
             step.enter(OperationPhase.COPYING)
     elif step.phase is OperationPhase.COPYING:
         if not (find_job(step) or _is_storage_starting(tx)):
+            survivors.use_survivors(step)
             _start_restores(step)
             step.enter(OperationPhase.RECOVERING)
     else:
+        if survivors.wait_for_reports(step) is None:
+            survivors.use_survivors(step)
         ready = status.list_startable(step)
         holds.release(tx, step.id, service_ids=[service.id for service in ready[:RELEASES_LIMIT]])
     wait = status.find_pending_step(step)
@@ -64,7 +66,7 @@ def advance(step: Step[Recovery]) -> None:
     if wait or problems:
         step.wait(wait or status.MISSING_DATA)
     else:
-        step.finish()
+        step.finish(warning="\n".join(status.list_warnings(step)))
 
 
 def find_job(step: Step[Recovery]) -> str | None:

@@ -18,11 +18,15 @@ from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.storage import SHARED
+from skep.domain.storage import storage_of
 from skep.explain.operations import describe_progress, display_id
+from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
+from skep.manager.operations.recovery.core import survivors
 from skep.manager.operations.recovery.core.database import list_active_nodes
+from skep.manager.orchestration.volumes.survivors import describe_choice, find_survivor
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.losses import is_lost_entirely
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
@@ -43,7 +47,8 @@ def find_pending_step(step: Step[Recovery]) -> OperationWait | None:
     """Return the step that is in progress, or None if the recovery has done all that it can."""
     tx, needed = step.tx, step.state.node_count
     if step.phase is OperationPhase.QUEUED:
-        count = len(list_active_nodes(tx))
+        if (count := len(list_active_nodes(tx))) >= needed:
+            return survivors.wait_for_survivors(step)
         detail = f"waiting for nodes: {count} of {needed} are ready"
         if 0 < count < needed:
             detail += f"; to use fewer, run 'skep cluster continue-restore --nodes {count}'"
@@ -58,7 +63,7 @@ def find_pending_step(step: Step[Recovery]) -> OperationWait | None:
         return _wait_for_restore(step.operation, restores)
     if services := list_startable(step):
         return OperationWait(reason=WaitReason.TASK_HEALTH, subject=services[0].name)
-    return None
+    return survivors.wait_for_reports(step) if any(row.lost for row in tx.all(Volume)) else None
 
 
 def _wait_for_restore(recovery: Operation, restores: list[Operation]) -> OperationWait:
@@ -81,10 +86,49 @@ def list_problems(step: Step[Recovery]) -> tuple[str, ...]:
         "build and push it again"
         for image in _list_missing_images(view)
     ]
-    problems += [_describe_loss(view, step.state, row) for row in view.all(Volume) if row.lost]
+    lost = (row for row in view.all(Volume) if _is_missed(view, row))
+    problems += [_describe_loss(view, step.state, row) for row in lost]
     if held := sorted(service.name for service in holds.held_services(view, step.id)):
         problems.append(f"also waiting for that data: {', '.join(held[:LINES_LIMIT])}")
     return tuple(problems[:LINES_LIMIT])
+
+
+def list_warnings(step: Step[Recovery]) -> list[str]:
+    """Return the data that is not in use, but that no service is waiting for."""
+    view = step.tx
+    unused = sorted(row.name for row in view.all(Volume) if row.lost and not _is_missed(view, row))
+    warning = f"not restored, and not used by any service: {join_names(unused)}"
+    return [*survivors.list_bypassed_copies(view), *([warning] if unused else [])]
+
+
+def _is_missed(view: View, volume: Volume) -> bool:
+    """Return whether a volume is lost, and a service uses it or its restore has failed."""
+    if not volume.lost or is_lost_entirely(volume) or _find_restore_error(view, volume):
+        return bool(volume.lost)
+    return any(_list_users(view, volume))
+
+
+def _list_users(view: View, volume: Volume) -> set[str]:
+    """Return the names of the services that wait for a lost local volume or bind mount."""
+    owners = filter(None, (view.named(Service, lost.service_name) for lost in volume.lost))
+    return {
+        service.name
+        for service in (view.all(Service) if volume.anonymous is None else owners)
+        if not service.is_removing
+        if volume.anonymous or any(item.may_be(volume.name) for item in storage_of(service.spec))
+        if not volume.is_bind or any(lost.service_name == service.name for lost in volume.lost)
+    }
+
+
+def _find_restore_error(view: View, volume: Volume) -> str:
+    """Return the error of the latest restore of a volume that has failed, or ""."""
+    failed = (
+        row
+        for row in view.all(Operation)
+        if row.error and row.restore and any(p.volume_id == volume.id for p in row.restore.parts)
+    )
+    latest = max(failed, key=lambda row: row.created_at_ns, default=None)
+    return "" if latest is None else latest.error[:ERROR_LENGTH_LIMIT]
 
 
 def find_next_image(step: Step[Recovery]) -> str | None:
@@ -116,7 +160,8 @@ def find_waiting_services(view: View) -> set[str]:
     """Return the names of the services that must remain held because data is missing."""
     users, without_data = VolumeUsers(view), set[str]()
     for volume in _list_missing_volumes(view):
-        without_data.update(lost.service_name for lost in volume.lost)
+        owners = {lost.service_name for lost in volume.lost}
+        without_data.update(owners & _list_users(view, volume))
         if is_lost_entirely(volume) or volume.lock is not None:
             without_data.update(users.find(volume.name))
     dependents: dict[str, list[str]] = {}
@@ -135,6 +180,10 @@ def find_waiting_services(view: View) -> set[str]:
 def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
     command = f"skep volume recover {shlex.quote(volume.name)}"
     nodes = ", ".join(sorted({lost.node_name for lost in volume.lost}))
+    for lost in volume.lost:
+        if not lost.prefers_backup and (finding := find_survivor(view, volume, lost.node_name)):
+            other = f"for the other choices, run 'skep service recover {lost.service_name}'"
+            return f"{describe_choice(volume, finding)}; {other}"
     if volume.is_bind:
         return (
             f"bind mount {volume.name} of {nodes} is not part of the backup; copy its files to a "
@@ -145,10 +194,8 @@ def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
             f"volume {volume.name} is on external storage; once no old machine is writing to it, "
             f"run '{command} --existing'"
         )
-    reason = recovery.storage_error if volume.driver == SHARED else ""
-    for row in sorted(view.all(Operation), key=lambda row: row.created_at_ns):
-        if row.error and row.restore and any(p.volume_id == volume.id for p in row.restore.parts):
-            reason = row.error[:ERROR_LENGTH_LIMIT]
+    reason = _find_restore_error(view, volume)
+    reason = reason or (recovery.storage_error if volume.driver == SHARED else "")
     return (
         f"volume {volume.name}{f' of {nodes}' if nodes else ''} was not restored: "
         f"{reason or 'it has no usable backup outside the old cluster'}; its tasks wait until you "

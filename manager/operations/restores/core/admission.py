@@ -26,6 +26,7 @@ from skep.manager.operations.core.step import NewId, Step, create
 from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.mounts import check_replaceable
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
+from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
 from skep.manager.workloads.resources.core import holds
 
 # Covers the time that nodes take to reconnect. Only lost data waits for a node indefinitely.
@@ -61,6 +62,14 @@ def enqueue(
 def dequeue(step: Step[Restore]) -> None:
     """Start a queued restore if it can. Raises CallError if it no longer applies."""
     _revalidate(step)
+    if step.state.target is RestoreTarget.LOST and step.operation.parent_id:
+        # The node that the restore has been waiting for may bring the original copy. The recovery
+        # then cancels the restore.
+        wait = wait_for_reports(step)
+        if wait or has_survivor(step.tx, step.state):
+            step.claim(())
+            step.wait(wait)
+            return
     try:
         node_id, wait = choose_node(step)
     except CallError as error:

@@ -22,6 +22,7 @@ from skep.manager.operations.restores.core.selection import (
     list_copy_backups,
     why_unusable,
 )
+from skep.manager.operations.restores.core.survivors import is_survived
 from skep.manager.orchestration.volumes.copies import stop_lost_tasks, without_copies
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
@@ -166,13 +167,16 @@ def restore_lost_volumes(
 ) -> None:
     """Start restoring every lost copy from its latest backup that `usable` accepts.
 
-    The restores wait for an eligible node. Copies without such a backup remain lost.
+    The restores wait for an eligible node. Copies without such a backup remain lost, and so do
+    copies that may have survived.
     """
     for group in find_groups(tx):
         sources = []
         for copy in group:
             backups = list_copy_backups(tx, copy.volume, copy.slots)
             good = (row for row in backups if not why_unusable(tx, row) and usable(row))
+            if is_survived(tx, copy.volume, copy.node_name):
+                continue
             if copy.down_node_id is None and (backup := next(good, None)):
                 sources.append((copy, backup))
         if sources:

@@ -32,6 +32,7 @@ from skep.manager.operations.restores.core.selection import (
 )
 from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.orchestration.volumes.divergence import diverged_reason
+from skep.manager.orchestration.volumes.survivors import describe_choice, find_survivor
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core import lost_files
 from skep.manager.workloads.resources.core.find import find
@@ -50,6 +51,8 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
     notes = [describe_lost(c.volume.name, lost) for c in group if (lost := c.reported_loss)]
+    findings = [(c.volume, find_survivor(view, c.volume, c.node_name)) for c in group]
+    notes += [describe_choice(volume, finding) for volume, finding in findings if finding]
     notes += [
         f"the latest backup of {name} is suspect: {anomaly}; select that with --backup"
         for name, rows in usable.items()
@@ -64,6 +67,7 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
         volumes=tuple(backups),
         services=tuple(sorted(names)),
         old_node=group[0].node_name,
+        surviving_node=survivor.node.name if (survivor := findings[0][1]) else "",
         old_files=old_files,
         can_use_old_files=can_use_old_files,
         choices=(*_list_choices(usable), RecoveryChoice(empty=tuple(backups), loss="all data")),
@@ -172,6 +176,9 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
         if record is not None and record.state is CopyState.UNKNOWN:
             return f"use the files that node {name} has now, although they are another copy", True
         return f"mount the disk on node {name}, or put the files back and use --existing", True
+    if finding := find_survivor(view, copy.volume, name):
+        caution = f" (caution: {finding.doubt})" if finding.doubt else ""
+        return f"use the copy that has survived on node {finding.node.name}{caution}", True
     if copy.down_node_id is not None:
         return f"repair node {name}; the service resumes there automatically", False
     if node is not None and node.state is NodeState.READY:

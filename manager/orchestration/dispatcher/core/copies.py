@@ -11,10 +11,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from skep.domain.base import NodeId, replace
-from skep.domain.rows.copies import CopyReport, CopyState, LocalCopy, LossCause, RecordedCopy
+from skep.domain.rows.copies import (
+    CopyReport,
+    CopyState,
+    LocalCopy,
+    LossCause,
+    RecordedCopy,
+    Survivor,
+)
 from skep.domain.rows.nodes import Node, share_engine
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
-from skep.domain.rows.operations import Operation
+from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.restores import RestoreTarget
 from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.service import DOCKER
@@ -23,10 +30,14 @@ from skep.explain.text import printable
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.copies import find_copy, find_mounting_tasks, needs_data
+from skep.manager.orchestration.volumes.survivors import is_candidate, with_used_survivors
 
 # These bound what one node can add to a volume's row.
 ID_LIMIT = 64
 DIRECTORY_LIMIT = 300
+BACKUP_IDS_LIMIT = 16
+# Each lost copy has few candidates, unless many nodes share one engine.
+EXTRA_SURVIVORS_LIMIT = 16
 
 
 @dataclass(frozen=True)
@@ -62,6 +73,7 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
         # The report describes the files that the node is about to delete.
         return volume
     volume = _with_current_causes(disk, _with_returned_slots(view, disk, volume))
+    volume = _with_survivor(view, node, disk, volume)
     found, record = disk.copies.get(volume.name), find_copy(volume, node.id, disk.engine)
     is_used = any(_is_on(disk, place) for place in volume.locations)
     if record is None or record.state is CopyState.UNKNOWN:
@@ -163,6 +175,42 @@ def _with_returned_slots(view: View, disk: Disk, volume: Volume) -> Volume:
     lost = tuple(entry for entry in volume.lost if entry not in returned)
     volume = replace(volume, locations=(*volume.locations, *places), lost=lost)
     return _with_record(volume, disk, record)
+
+
+def _with_survivor(view: View, node: Node, disk: Disk, volume: Volume) -> Volume:
+    """Record whether a disk has a candidate for lost data, and use it if that needs no decision."""
+    if not volume.lost:
+        return replace(volume, survivors=()) if volume.survivors else volume
+    found = disk.copies.get(volume.name)
+    survivors = [s for s in volume.survivors if (s.node_id, s.engine) != (node.id, disk.engine)]
+    if found is not None and (found.id or not found.is_empty):
+        survivor = _as_survivor(disk, found)
+        has_room = len(survivors) < len(volume.lost) + EXTRA_SURVIVORS_LIMIT
+        if has_room and any(is_candidate(volume, lost, node, survivor) for lost in volume.lost):
+            survivors.append(survivor)
+    if set(survivors) != set(volume.survivors):
+        volume = replace(volume, survivors=tuple(survivors))
+    # A recovery decides for itself, once all nodes have reported.
+    active = (row.kind for row in view.all(Operation) if not row.is_finished)
+    if not survivors or OperationKind.RECOVERY in active or _is_being_replaced(view, volume):
+        return volume
+    return with_used_survivors(view, volume)
+
+
+def _as_survivor(disk: Disk, copy: LocalCopy) -> Survivor:
+    writer = copy.last_writer and replace(
+        copy.last_writer,
+        service_name=printable(copy.last_writer.service_name[:DIRECTORY_LIMIT]),
+        image=printable(copy.last_writer.image[:DIRECTORY_LIMIT]),
+    )
+    return Survivor(
+        node_id=disk.node_id,
+        engine=disk.engine,
+        id=copy.id,
+        foreign_user=printable(copy.foreign_user[:DIRECTORY_LIMIT]),
+        last_writer=writer,
+        backup_ids=tuple(id_[:ID_LIMIT] for id_ in copy.backup_ids[-BACKUP_IDS_LIMIT:]),
+    )
 
 
 def _with_current_causes(disk: Disk, volume: Volume) -> Volume:

@@ -8,13 +8,14 @@ contents.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from skep.domain.base import ClusterId, NodeId, VolumeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.copies import LossCause
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import StorageKind, writable_storage_of
@@ -35,6 +36,7 @@ from skep.manager.orchestration.volumes.copies import (
 from skep.manager.orchestration.volumes.restores import without_node
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT
 
+OLD_COPY_NODES_LIMIT = 8
 _LOST_ENTIRELY = (LostVolume(service_name="", slot=0, node_name=""),)
 
 
@@ -115,14 +117,33 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
             *map(_without_node, volume.lost),
             *(as_lost(volume, at, names.get(at.node_id, at.node_id)) for at in missed),
         )
+        lost = tuple(_as_restored(tx, volume, entry, names) for entry in lost)
         lost = _LOST_ENTIRELY if volume.driver == SHARED else lost
-        restored = replace(
-            volume, locations=(), former_locations=(), copies=(), lost=lost, version=new.version
-        )
+        restored = replace(volume, locations=(), former_locations=(), copies=(), survivors=())
+        restored = replace(restored, lost=lost, version=new.version)
         # An operator must restore or accept the files anyway, and the old nodes cannot finish a
         # restore.
         new.tables.put(replace(restored, partly_restored_on=(), lock=None, retained_copies=()))
     return new
+
+
+def _as_restored(
+    old: Transaction, volume: Volume, lost: LostVolume, names: Mapping[NodeId, str]
+) -> LostVolume:
+    """Return a loss with what a restored cluster needs to judge the copies that survive."""
+    if not lost.node_name:
+        return lost
+    others = (*volume.former_locations, *volume.retained_copies, *volume.copies)
+    outdated = {names.get(other.node_id, "") for other in others} - {"", lost.node_name}
+    # An operation may have been changing the files, and the rest of it is not restored.
+    operation = None if volume.lock is None else old.get(Operation, volume.lock.operation_id)
+    is_changing = operation is not None and bool(operation.restore or operation.move)
+    return replace(
+        lost,
+        old_copy_nodes=tuple(sorted(outdated)[:OLD_COPY_NODES_LIMIT]),
+        saved_at_ns=old.now_ns,
+        uses_survivor=not (is_changing or volume.partly_restored_on),
+    )
 
 
 def resolve_loss(
@@ -131,7 +152,8 @@ def resolve_loss(
     """Unblock slots that have lost a volume, and return the updated row.
 
     If `node` is given, the slots from one lost node are assigned to the files on `node`. The lost
-    node with the same name is preferred; otherwise the first one is used. Slots that had separate
+    node that had those files or the same name is preferred; otherwise the first one is used.
+    Slots that had separate
     copies are never assigned the same files. Without a node, all slots can be scheduled anywhere.
     `is_empty` means that `node` has no files yet.
     """
@@ -140,7 +162,9 @@ def resolve_loss(
         volume = replace(with_abandoned_copies(volume, volume.lost), lost=())
     else:
         names = [place.node_name for place in volume.lost]
-        name = node.name if node.name in names else next(iter(names), "")
+        found = {survivor.id for survivor in volume.survivors if survivor.node_id == node.id}
+        owners = [at.node_name for at in volume.lost if at.copy_id and at.copy_id in found]
+        name = next(iter(owners or ([node.name] if node.name in names else names)), "")
         resolved = [place for place in volume.lost if place.node_name == name]
         stop_lost_tasks(tx, volume, resolved)
         volume = _expect_files(volume, resolved, node, is_empty=is_empty)
@@ -203,6 +227,7 @@ def as_lost(volume: Volume, place: VolumeLocation, node_name: str) -> LostVolume
         node_name=node_name,
         copy_id="" if copy is None else copy.id,
         is_adopted=copy is not None and copy.is_adopted,
+        engine=place.engine,
     )
 
 

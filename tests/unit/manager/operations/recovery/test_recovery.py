@@ -33,7 +33,8 @@ from skep.domain.rows.recovery import ContinueRecoveryRequest, Recovery, ResumeC
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.jobs import JobStatus, Run, RunState
-from skep.domain.spec.service import ServiceMode
+from skep.domain.spec.service import RunSpec, ServiceMode, TaskSpec
+from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.explain.operations import describe_wait
 from skep.manager.database.store.core.command import Database
@@ -70,6 +71,10 @@ BACKUP = Backup(
     snapshot_id="",
     taken_at_ns=1,
 )
+MOUNT = Mount(kind=MountKind.VOLUME, source="data", target="/data")
+WEB = service(
+    spec=replace(service_spec(), task=TaskSpec(run=RunSpec(command=("serve",), mounts=(MOUNT,))))
+)
 RETRY, RESUME = ContinueRecoveryRequest(request_id="r"), ResumeClusterRequest(request_id="r")
 IDS = map(str, itertools.count())
 
@@ -103,7 +108,7 @@ def describe(tx: Transaction) -> str:
 
 
 def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
-    tx = restore(SETTINGS, node(), service(), VOLUME, SERIES, BACKUP)
+    tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, BACKUP)
     advance(tx, "n1")
     assert not list(list_states(tx, Restore))
     assert "1 of 2 are ready" in describe(tx)
@@ -119,7 +124,7 @@ def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
 
 def test_a_backup_on_the_old_nodes_is_reported_as_missing() -> None:
     location = replace(LOCATION, destination="nodes", node_id=NodeId("n2"))
-    tx = restore(node(), service(), VOLUME, SERIES, replace(BACKUP, repository=location))
+    tx = restore(node(), WEB, VOLUME, SERIES, replace(BACKUP, repository=location))
     advance(tx, "n1", "n2")
     assert "volume data of n1 was not restored" in get_step(tx).state.problems[0]
     operation = get_step(tx).operation
@@ -129,7 +134,7 @@ def test_a_backup_on_the_old_nodes_is_reported_as_missing() -> None:
 
 
 def test_it_can_be_canceled_only_once_it_holds_no_service() -> None:
-    tx = restore(SETTINGS, node(), service(), VOLUME, SERIES, BACKUP)
+    tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, BACKUP)
     with pytest.raises(CallError, match="web could then start without"):
         transitions.cancel(get_step(Transaction(tx, 9)), "admin olga", force=True)
     advance(tx, "n1", "n2")

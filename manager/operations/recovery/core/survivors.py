@@ -1,0 +1,89 @@
+"""Makes a recovery prefer the copies on surviving machines to their backups."""
+
+from __future__ import annotations
+
+from skep.domain.base import SECOND_NS
+from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.copies import CopyState
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
+from skep.domain.rows.recovery import Recovery
+from skep.explain.copies import name_storage
+from skep.explain.text import join_names
+from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core.step import Step, list_children
+from skep.manager.operations.restores.core import outcomes
+from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
+from skep.manager.orchestration.volumes.survivors import find_survivor, with_used_survivors
+
+# If some machines have survived, the others are probably being rejoined one after the other.
+LATE_NODES_NS = 60 * SECOND_NS
+
+
+def wait_for_survivors(step: Step[Recovery]) -> OperationWait | None:
+    """Return what to wait for before it is known which copies have survived."""
+    view = step.tx
+    if wait := wait_for_reports(step):
+        return wait
+    volumes = [volume for volume in view.all(Volume) if volume.lost]
+    present = {node.name for node in view.all(Node) if node.is_responsive}
+    missing = {
+        lost.node_name
+        for volume in volumes
+        for lost in volume.lost
+        if lost.uses_survivor and lost.node_name not in present
+        if find_survivor(view, volume, lost.node_name) is None
+    }
+    joined_at_ns = max((node.created_at_ns for node in view.all(Node)), default=0)
+    is_early = view.now_ns < joined_at_ns + LATE_NODES_NS
+    if missing and is_early and any(volume.survivors for volume in volumes):
+        detail = (
+            f"waiting up to a minute for {join_names(sorted(missing))} to rejoin with their data"
+        )
+        return OperationWait(reason=WaitReason.USER, subject="join nodes", detail=detail)
+    return None
+
+
+def use_survivors(step: Step[Recovery]) -> None:
+    """Assign slots to their surviving copies, and cancel the restores that would bypass one."""
+    tx, busy = step.tx, set[str]()
+    for child in list_children(tx, step.id):
+        if child.restore is None or child.is_finished:
+            continue
+        is_reversible = child.phase is not OperationPhase.COMMITTING and not child.canceled_by
+        if is_reversible and has_survivor(tx, child.restore):
+            restore = step.for_other(child.id)
+            restore.write(canceled_by="the recovery, because a copy has survived")
+            outcomes.cancel(restore, False)
+        if not step.for_other(child.id).operation.is_finished:
+            busy.update(part.volume_id for part in child.restore.parts)
+    for volume in tx.all(Volume):
+        is_free = volume.survivors and volume.id not in busy and volume.lock is None
+        if is_free and (changed := with_used_survivors(tx, volume)) != volume:
+            tx.update(changed)
+
+
+def list_bypassed_copies(view: View) -> list[str]:
+    """Describe the original copies that have turned up after their backups were restored."""
+    saved = {
+        (series.volume_id, backup.copy_id)
+        for backup in view.all(Backup)
+        if backup.copy_id and (series := view.get(BackupSeries, backup.series_id))
+    }
+    return [
+        _describe_bypassed(volume, node)
+        for volume in view.all(Volume)
+        for copy in volume.copies
+        if copy.state is CopyState.UNKNOWN and not volume.lost and (volume.id, copy.id) in saved
+        if (node := view.get(Node, copy.node_id))
+    ]
+
+
+def _describe_bypassed(volume: Volume, node: Node) -> str:
+    text = (
+        f"node {node.name} has the original copy of {name_storage(volume.name)}, which may be "
+        "newer than the data in use"
+    )
+    command = f"skep volume export {volume.name} {volume.name}.tar --node {node.name}"
+    return text if volume.is_bind else f"{text}; to save it, run '{command}'"
