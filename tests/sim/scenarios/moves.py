@@ -36,7 +36,7 @@ STORM_S = 60.0
 async def moves(world: World) -> None:
     """Move the volume once, and lose the leader at a random step."""
     with errors_are_problems(world):
-        cluster, client = await _start(world)
+        cluster, client = await start_database(world)
         source = cluster.list_running()[0].machine
         target = next(worker.name for worker in cluster.workers if worker.name != source)
         move, leader = await client.moves.start(VOLUME, target), cluster.leader()
@@ -49,7 +49,7 @@ async def moves(world: World) -> None:
 async def move_storm(world: World) -> None:
     """Move, cancel, and delete old copies at random, under all kinds of faults."""
     with errors_are_problems(world):
-        cluster, client = await _start(world)
+        cluster, client = await start_database(world)
         nemesis, rng = make_nemesis(cluster), world.rng("moves")
 
         async def operate() -> None:
@@ -85,7 +85,7 @@ def _is_idle(cluster: SimCluster) -> bool:
     )
 
 
-async def _start(world: World) -> tuple[SimCluster, Cluster]:
+async def start_database(world: World) -> tuple[SimCluster, Cluster]:
     cluster = SimCluster(world)
     for worker in cluster.workers:
         worker.volumes.notes = ((PEER_PORT_ATTRIBUTE, "7400"),)

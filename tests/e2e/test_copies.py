@@ -1,0 +1,128 @@
+"""Volumes of a real engine are moved and mounted over, and tasks use only the latest data."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
+from tests.support.imageshop import cluster_on
+from tests.support.local_cluster import LocalCluster, eventually, kill_pid
+from tests.support.netcluster import unavailable_reason
+
+pytestmark = pytest.mark.process
+
+WITHIN_S = 60.0
+
+
+@dataclass
+class Site:
+    cluster: LocalCluster
+    engine: Dockerd
+    directory: Path
+
+    def deploy(self, stack: str, *mounts: str, **keys: Any) -> None:
+        service = {
+            "image": BUSYBOX,
+            "command": "sleep 100000",
+            "stop_grace_period": "0s",
+            "volumes": mounts,
+            "deploy": {"update_config": {"monitor": "100ms"}},
+            **keys,
+        }
+        file = self.directory / f"{stack}.yml"
+        file.write_text(json.dumps({"services": {"db": service}, "volumes": {"data": {}}}))
+        self.skep("deploy", "-c", str(file), stack)
+
+    def skep(self, *words: str) -> str:
+        return self.cluster.skep(*words, within_s=WITHIN_S)
+
+    def inside(self, stack: str, line: str) -> str:
+        return self.skep("exec", f"{stack}_db.1", "--", "sh", "-c", line)
+
+    def wait_for_finding(self, stack: str, text: str) -> str:
+        def find() -> str:
+            output = self.cluster.run("service", "why", f"{stack}_db").stdout
+            return output if text in output else ""
+
+        return eventually(find, WITHIN_S, text)
+
+    def wait_for_task(self, stack: str) -> None:
+        eventually(lambda: self.cluster.running(f"{stack}_db"), WITHIN_S, "the task runs")
+
+    def use_data_root(self, name: str, *, is_copied: bool = True) -> None:
+        self.engine.kill(signal.SIGTERM)
+        target = self.engine.directory / name
+        if is_copied:
+            subprocess.run(("cp", "-ax", self.engine.data, target), check=True)
+        self.engine.data = target
+        self.engine.start()
+
+    def list_containers(self) -> list[dict[str, Any]]:
+        return [row for row in self.engine.containers() if row["State"] == "running"]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    if reason := unavailable_reason("containers"):
+        pytest.skip(reason)
+    directory, flags = tmp_path_factory.mktemp("copies"), ("--managers", "1", "--workers", "1")
+    with dockerd() as engine, cluster_on({"w1": engine}, directory / "skep", *flags) as cluster:
+        yield Site(cluster, engine, directory)
+
+
+def test_the_documented_move_of_a_data_root_needs_no_decision(site: Site) -> None:
+    site.deploy("safe", "data:/data", "/anonymous")
+    site.inside("safe", "echo named >/data/file; echo anonymous >/anonymous/file")
+    site.skep("node", "update", "w1", "--availability", "drain")
+    eventually(lambda: not site.list_containers(), WITHIN_S, "docker ps lists no tasks")
+    site.use_data_root("larger")
+    site.skep("node", "update", "w1", "--availability", "active")
+    site.wait_for_task("safe")
+    files = site.inside("safe", "ls -A /data; cat /data/file /anonymous/file")
+    assert files.split() == ["file", "named", "anonymous"]
+    site.skep("stack", "rm", "--volumes", "--force", "safe")
+    eventually(lambda: not site.engine.get("/volumes")["Volumes"], WITHIN_S, "no volume is left")
+
+
+def test_a_task_that_dies_unobserved_waits_for_its_data_root(site: Site) -> None:
+    site.deploy("live", "data:/data")
+    (container,), original = site.list_containers(), site.engine.data
+    pid = site.engine.inspect(container["Id"])["State"]["Pid"]
+    site.cluster.kill("w1")
+    site.use_data_root("stale")
+    Path(f"/proc/{pid}/root/data/file").write_text("late")
+    kill_pid(pid)
+    site.cluster.start("w1")
+    finding = site.wait_for_finding("live", "stale copy")
+    assert f"{original}/volumes" in finding
+    assert f"{site.engine.data}/volumes" in finding
+    assert not site.list_containers()
+    site.use_data_root(original.name, is_copied=False)
+    eventually(site.list_containers, WITHIN_S, "a container runs")
+    site.wait_for_task("live")
+    assert site.inside("live", "cat /data/file") == "late"
+    site.skep("stack", "rm", "--volumes", "--force", "live")
+
+
+def test_a_bind_mount_that_is_mounted_over_is_not_used(site: Site, tmp_path: Path) -> None:
+    site.deploy("bound", f"{tmp_path}:/data", pre_start=[{"command": "touch /data/hook"}])
+    site.inside("bound", "echo kept >/data/file")
+    subprocess.run(("mount", "-t", "tmpfs", "skep-test", tmp_path), check=True)
+    try:
+        site.wait_for_finding("bound", "mounted over")
+        (container,) = (row for row in site.list_containers() if "bound" in row["Names"][0])
+        kill_pid(site.engine.inspect(container["Id"])["State"]["Pid"])
+        site.wait_for_finding("bound", "was replaced")
+        assert not list(tmp_path.iterdir())
+    finally:
+        subprocess.run(("umount", tmp_path), check=True)
+    site.wait_for_task("bound")
+    assert site.inside("bound", "cat /data/file") == "kept\n"
