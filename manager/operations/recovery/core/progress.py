@@ -28,6 +28,7 @@ from skep.manager.operations.core.step import Step, list_children, list_states
 from skep.manager.operations.recovery.core import status, survivors
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.operations.restores.core.lost import restore_lost_volumes
+from skep.manager.operations.restores.core.survivors import wait_for_reports
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.losses import is_lost_entirely
 from skep.manager.workloads.resources.core.storage import enable_storage
@@ -56,7 +57,7 @@ def advance(step: Step[Recovery]) -> None:
             _start_restores(step)
             step.enter(OperationPhase.RECOVERING)
     else:
-        if survivors.wait_for_reports(step) is None:
+        if wait_for_reports(step) is None:
             survivors.use_survivors(step)
         ready = status.list_startable(step)
         holds.release(tx, step.id, service_ids=[service.id for service in ready[:RELEASES_LIMIT]])

@@ -26,6 +26,7 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.recovery.core import survivors
 from skep.manager.operations.recovery.core.database import list_active_nodes
+from skep.manager.operations.restores.core.survivors import wait_for_reports
 from skep.manager.orchestration.volumes.survivors import describe_choice, find_survivor
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.losses import is_lost_entirely
@@ -63,7 +64,7 @@ def find_pending_step(step: Step[Recovery]) -> OperationWait | None:
         return _wait_for_restore(step.operation, restores)
     if services := list_startable(step):
         return OperationWait(reason=WaitReason.TASK_HEALTH, subject=services[0].name)
-    return survivors.wait_for_reports(step) if any(row.lost for row in tx.all(Volume)) else None
+    return wait_for_reports(step) if any(row.lost for row in tx.all(Volume)) else None
 
 
 def _wait_for_restore(recovery: Operation, restores: list[Operation]) -> OperationWait:

@@ -133,8 +133,10 @@ def _as_restored(
     """Return a loss with what a restored cluster needs to judge the copies that survive."""
     if not lost.node_name:
         return lost
-    others = (*volume.former_locations, *volume.retained_copies, *volume.copies)
-    outdated = {names.get(other.node_id, "") for other in others} - {"", lost.node_name}
+    node_ids = [place.node_id for place in volume.former_locations]
+    node_ids += [copy.node_id for copy in volume.retained_copies]
+    node_ids += [copy.node_id for copy in volume.copies]
+    outdated = {names.get(node_id, "") for node_id in node_ids} - {"", lost.node_name}
     # An operation may have been changing the files, and the rest of it is not restored.
     operation = None if volume.lock is None else old.get(Operation, volume.lock.operation_id)
     is_changing = operation is not None and bool(operation.restore or operation.move)
