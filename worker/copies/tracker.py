@@ -79,8 +79,10 @@ class CopyTracker:
 
     def stop(self) -> None:
         """Stop watching the copies."""
-        for pending in (*self._watchers, *filter(None, [self._timer])):
-            pending.cancel()
+        for watcher in self._watchers:
+            watcher.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def open_session(self) -> None:
         """List and report all copies."""
