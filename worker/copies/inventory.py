@@ -177,7 +177,10 @@ class Inventory:
             return
         bound = rules.bind(marker, found)
         is_moved = bound != marker or found.directory != known.directory
-        if is_moved and not rules.is_stale(found, marker, known):
+        # The marker is behind if its disk was not mounted when the last writer was released.
+        if (is_moved or marker.generation < known.generation) and not rules.is_stale(
+            found, marker, known
+        ):
             with contextlib.suppress(Retryable, OSError):
                 await self.write(name, bound)
 

@@ -172,6 +172,19 @@ def test_a_data_root_is_stale_if_it_was_copied_under_a_task(node: Node, is_stopp
     run(check)
 
 
+def test_a_disk_that_was_mounted_late_can_be_copied(node: Node) -> None:
+    async def check() -> None:
+        await node.claim("data", TASK)
+        away = node.root.rename(node.root.with_name("away"))
+        await node.stop_task()
+        away.rename(node.root)
+        await node.look()
+        node.root = node.copy_root("cp", "-a")
+        assert (await node.look()).live_directory == ""
+
+    run(check)
+
+
 def test_a_stale_copy_allows_only_dumps(node: Node) -> None:
     async def check() -> None:
         expected = ExpectedCopy(name="data", id=await node.claim("data", TASK))
