@@ -126,3 +126,23 @@ def test_a_bind_mount_that_is_mounted_over_is_not_used(site: Site, tmp_path: Pat
         subprocess.run(("umount", tmp_path), check=True)
     site.wait_for_task("bound")
     assert site.inside("bound", "cat /data/file") == "kept\n"
+
+
+def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:
+    (path := tmp_path / "disk").mkdir()
+    subprocess.run(("mount", "-t", "tmpfs", "skep-test", path), check=True)
+    try:
+        site.deploy("gone", f"{path}:/data")
+        site.inside("gone", "touch /data/file")
+        site.skep("stack", "stop", "gone")
+    finally:
+        subprocess.run(("umount", "-l", path), check=True)
+    site.wait_for_finding("gone", "was replaced")
+    command = "service", "recover", "gone_db", "--empty", "-y"
+    assert "deleting an empty mount point" in site.cluster.run(*command).stderr
+    path.rmdir()
+    path.mkdir()
+    site.skep(*command)
+    site.skep("stack", "start", "gone")
+    site.inside("gone", "touch /data/new")
+    assert [entry.name for entry in path.iterdir()] == ["new"]

@@ -110,7 +110,8 @@ def check_can_start_empty(findings: Findings, volume: Volume, node: Node) -> Non
     elif state is HostPathState.VANISHED:
         problem = (
             f"{name} has disappeared from node {node.name}, and Skep does not create it again; "
-            "create the directory, or mount its disk, and run this command again"
+            "mount its disk, or create the directory (after deleting an empty mount point), and "
+            "run this command again"
         )
     else:
         return

@@ -102,10 +102,16 @@ class HostPaths:
         except PermissionError:
             # An unprivileged agent sees less than its engine.
             is_empty = False
-        if is_empty and self._read_record(path) == _MOUNT_POINT and not os.path.ismount(path):
+        if is_empty and self._is_bare_mount_point(path):
             return PathStatus(state=HostPathState.VANISHED)
         state = HostPathState.EMPTY if is_empty else HostPathState.CONTENT
         return PathStatus(state=state, identity=read_identity(path))
+
+    def _is_bare_mount_point(self, path: str) -> bool:
+        """Return whether a path has lost its mount, and has not been created again since."""
+        if self._read_record(path) != _MOUNT_POINT or os.path.ismount(path):
+            return False
+        return os.stat(path).st_ctime_ns <= self._record_of(path).stat().st_mtime_ns
 
     def _prepare(self, mount: Mount, *, may_create: bool) -> Mount:
         path = normalize_path(mount.source)
