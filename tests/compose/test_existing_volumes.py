@@ -91,9 +91,9 @@ def test_one_of_several_copies_is_chosen_and_the_choice_can_be_changed(cluster: 
     project.skep("deploy")
     assert read_rows(cluster, "extwo_db") == {"n1": ["n1", "started"], "n2": ["n2"], "n3": ["n3"]}
 
-    for name in ("n2", "n3"):
-        state = f"unknown copy on {name}"
-        eventually(lambda s=state: s in project.skep("volume", "ls"), DEADLINE_S, state)
+    eventually(
+        lambda: project.skep("volume", "ls").count("unknown copy on") == 2, DEADLINE_S, "reports"
+    )
     message = project.skep("volume", "move", "extwo_db", "n3", codes=REJECTED)
     assert "--overwrite" not in message
     project.skep(*find_command(message, "volume rm"), "--force")

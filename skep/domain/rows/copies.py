@@ -39,6 +39,8 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
     """Empty if Skep has never used the copy."""
     is_empty: bool = False
     """Whether the copy is known to contain no files."""
+    is_remote: bool = False
+    """Whether the volume only refers to files on a server, which other nodes may refer to too."""
     is_adopted: bool = False
     """Whether a task found files here that neither Skep had created nor a deploy had seen."""
     foreign_user: str = ""

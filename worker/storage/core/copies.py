@@ -67,6 +67,8 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
     """The ID in the volume's labels, which an agent without root sets in place of a marker."""
     is_external: bool = False
     """Whether a plugin or a device holds the files, so that the volume is only a definition."""
+    is_remote: bool = False
+    """See `LocalCopy.is_remote`."""
     is_empty: bool = False
     foreign_user: str = ""
     is_unreadable: bool = False
@@ -172,6 +174,7 @@ def describe(
         engine=engine,
         id=marker.id if marker else "",
         is_empty=found.is_empty and not live_directory,
+        is_remote=found.is_remote,
         is_adopted=marker is not None and marker.is_adopted,
         foreign_user=found.foreign_user,
         directory=found.directory,

@@ -255,7 +255,9 @@ def _describe(view: View, node: Node, disk: Disk, volume: Volume) -> RecordedCop
     if volume.lock is not None:
         # An operation may be writing these files.
         return record
-    is_stray = not found.is_empty and not _is_accounted_for(view, node, disk.engine, volume)
+    is_stray = not (found.is_empty or found.is_remote) and not _is_accounted_for(
+        view, node, disk.engine, volume
+    )
     return replace(new, state=CopyState.UNKNOWN) if is_stray else None
 
 

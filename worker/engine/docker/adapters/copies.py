@@ -8,6 +8,7 @@ from typing import Any
 
 from skep.domain.spec.storage import LOCAL, Mount
 from skep.domain.storage import is_engine_generated
+from skep.domain.volumes import is_node_local
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import DockerApi
@@ -101,5 +102,6 @@ def _describe(volume: Mapping[str, Any], users: Mapping[str, str]) -> FoundCopy:
         fingerprint=label_id or ("external" if is_external else ""),
         label_id=label_id,
         is_external=is_external,
+        is_remote=not is_node_local(as_mount(volume)),
         foreign_user=users.get(volume["Name"], ""),
     )

@@ -20,8 +20,8 @@ Copies = Mapping[NodeId, LocalCopy]
 
 
 def has_data(copy: LocalCopy) -> bool:
-    """Return whether a copy has files, or a container may be writing its first files."""
-    return not copy.is_empty or bool(copy.foreign_user)
+    """Return whether a copy has files on its node, or a container may be writing to it."""
+    return not (copy.is_empty or copy.is_remote) or bool(copy.foreign_user)
 
 
 class Inventory:
@@ -63,7 +63,8 @@ class Inventory:
         known: list[NodeId] = []
         if copies and row is not None:
             known += (place.node_id for place in self.list_places(row, engine))
-            known += (item.node_id for item in (*row.former_locations, *row.old_copies))
+            known += (place.node_id for place in row.former_locations)
+            known += (old.node_id for old in row.old_copies)
             known += (copy.node_id for copy in row.copies if copy.state is not CopyState.UNKNOWN)
         explained = self.with_shared_engines(known, engine)
         return {
@@ -77,7 +78,7 @@ class Inventory:
 
         These are unknown copies, and adopted copies that are not the data of another slot.
         """
-        available = {}
+        available: dict[NodeId, LocalCopy] = {}
         for name in claim.names:
             copies, row = dict(self.find_unknown(name, engine)), self._view.named(Volume, name)
             if row is not None and any(record.is_adopted for record in row.copies):

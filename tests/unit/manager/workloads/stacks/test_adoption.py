@@ -30,7 +30,7 @@ from skep.domain.rows.nodes import (
     RemovedVolume,
 )
 from skep.domain.rows.objects import Volume
-from skep.domain.rows.users import User
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import DOCKER, PROCESS, StackSpec
 from skep.errors import CallError, Code
 from skep.manager.api.control.core.planning import plan_stack
@@ -88,7 +88,7 @@ class Cluster(MemoryStore):
     """Three nodes, whose engines have the volumes that a test puts there."""
 
     def __init__(self, *holders: str) -> None:
-        anna = User(id="anna", role=Role.DEPLOYER, stacks=("shop",))
+        anna = User(id="anna", role=UserRole.DEPLOYER, stacks=("shop",))
         super().__init__(*map(docker_node, NODES), anna)
         self.disks: dict[str, list[LocalCopy]] = {name: [] for name in NODES}
         self.silent: set[str] = set()
@@ -425,6 +425,13 @@ def test_empty_external_volume_is_used_where_it_is() -> None:
     cluster = Cluster()
     cluster.put("shop_data", "n2", "n3", is_empty=True)
     assert "only on nodes n2, n3" in cluster.reject(stack(service(deploy=on("n1")), data=EXTERNAL))
+    cluster.apply(stack(data=EXTERNAL))
+    assert cluster.nodes_of() == ["n2"]
+
+
+def test_definitions_of_one_nfs_volume_are_not_separate_copies() -> None:
+    cluster = Cluster()
+    cluster.put("shop_data", "n2", "n3", is_remote=True)
     cluster.apply(stack(data=EXTERNAL))
     assert cluster.nodes_of() == ["n2"]
 
