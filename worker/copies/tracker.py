@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 POLL_PERIOD_S, LIST_PERIOD_S = 5.0, 30.0
 # Coalesces the reports of a node on which many tasks start at once.
 REPORT_INTERVAL_S = 0.1
+# A task waits for the report of its new volume, so a short report is followed by a shorter pause.
+INTERVAL_PER_COPY_S = 0.002
 # The leader waits 2.5 s for a probe. A task's exit is not held up for longer either.
 DEADLINE_S = 2.0
 _IMAGE_LIMIT = 255
@@ -296,7 +298,9 @@ class CopyTracker:
             elif inventory.is_complete:
                 self._send(CopyReport(engine=inventory.engine, copies=copies))
         if unsent:
-            self._timer = self._env.clock.call_at(self._env.now() + REPORT_INTERVAL_S, self._flush)
+            count = 1 + sum(len(self.inventories[engine].copies) for engine in unsent)
+            pause_s = min(REPORT_INTERVAL_S, count * INTERVAL_PER_COPY_S)
+            self._timer = self._env.clock.call_at(self._env.now() + pause_s, self._flush)
 
 
 def _find_mismatch(inventory: Inventory, assignment: Assignment) -> str:
