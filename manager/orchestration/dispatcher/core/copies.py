@@ -183,7 +183,7 @@ def _with_survivor(view: View, node: Node, disk: Disk, volume: Volume) -> Volume
         return replace(volume, survivors=()) if volume.survivors else volume
     found = disk.copies.get(volume.name)
     survivors = [s for s in volume.survivors if (s.node_id, s.engine) != (node.id, disk.engine)]
-    if found is not None and (found.id or not found.is_empty):
+    if found and (found.id or not found.is_empty) and not _is_restored(view, disk, volume, found):
         survivor = _as_survivor(disk, found)
         has_room = len(survivors) < len(volume.lost) + EXTRA_SURVIVORS_LIMIT
         if has_room and any(is_candidate(volume, lost, node, survivor) for lost in volume.lost):
@@ -195,6 +195,19 @@ def _with_survivor(view: View, node: Node, disk: Disk, volume: Volume) -> Volume
     if not survivors or OperationKind.RECOVERY in active or _is_being_replaced(view, volume):
         return volume
     return with_used_survivors(view, volume)
+
+
+def _is_restored(view: View, disk: Disk, volume: Volume, copy: LocalCopy) -> bool:
+    """Return whether a copy stems from an attempt to restore the lost data on its node."""
+    if copy.id and any(lost.copy_id == copy.id for lost in volume.lost):
+        return False
+    restores = (row.restore for row in view.all(Operation) if row.restore)
+    return any(
+        restore.target is RestoreTarget.LOST and part.volume_id == volume.id
+        for restore in restores
+        if restore.node_id == disk.node_id
+        for part in restore.parts
+    )
 
 
 def _as_survivor(disk: Disk, copy: LocalCopy) -> Survivor:

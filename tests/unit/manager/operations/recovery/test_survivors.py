@@ -122,6 +122,15 @@ def test_a_late_copy_cancels_the_restore_of_its_backup() -> None:
     assert list_nodes(tx) == ["n1"]
 
 
+def test_the_copy_that_a_restore_creates_is_not_a_survivor() -> None:
+    tx = restore()
+    advance(tx, "new")
+    ((child, state),) = list_states(tx, Restore)
+    tx.update(replace(child, restore=replace(state, node_id=NodeId("n1"))))
+    report(tx, "n1", LocalCopy(name="data", engine="process", id="fresh"))
+    assert not find(tx, Volume, "data").survivors
+
+
 def test_a_copy_that_is_too_late_is_reported() -> None:
     tx = restore(destination=None)
     tx.create(node("new"))
