@@ -12,7 +12,8 @@ from skep.domain.rows.copies import CopyDecision, CopyState, ExpectedCopy, Recor
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState
-from skep.domain.storage import list_copies, storage_of
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import StorageKind, list_copies, normalize_path, storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
@@ -103,7 +104,17 @@ def list_task_copies(view: View, task: Task, node: Node) -> Collection[str]:
     spec = spec_of(view, task.service_id, task.revision)
     if spec is None or not (spec.task.run.mounts or task.volumes):
         return ()
-    return list_copies(spec, task, stack_name(view, view.get(Service, task.service_id)), node)
+    stack = stack_name(view, view.get(Service, task.service_id))
+    return (*list_copies(spec, task, stack, node), *list_read_paths(spec))
+
+
+def list_read_paths(spec: ServiceSpec) -> list[str]:
+    """Return the host paths that a service only reads.
+
+    Such a path has an identity only if another service stores data in it.
+    """
+    paths = (at for at in storage_of(spec) if at.kind is StorageKind.BIND and not at.is_writable)
+    return [normalize_path(at.name) for at in paths] if spec.mode.is_counted else []
 
 
 def find_mounting_tasks(view: View, name: str, node_id: NodeId) -> list[Task]:

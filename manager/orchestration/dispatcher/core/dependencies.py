@@ -25,7 +25,7 @@ from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
-from skep.manager.orchestration.volumes.copies import expect_copy
+from skep.manager.orchestration.volumes.copies import expect_copy, list_read_paths
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
 
 
@@ -69,6 +69,11 @@ class Dependencies:
                 reported = self.find_reported(node_id, spec.task.engine, name)
                 if reported is not None and reported.id:
                     copies.append(ExpectedCopy(name=name, id=reported.id))
+        for path in list_read_paths(spec):
+            volume = self.view.named(Volume, path)
+            expected = volume and expect_copy(volume, node_id, spec.task.engine)
+            if expected and expected.id and expected not in copies:
+                copies.append(expected)
         return tuple(copies)
 
     def _cached_assignment(self, task: Task) -> Assignment | None:
