@@ -132,7 +132,7 @@ class Agent:
     def _add_state(self, request: RegisterRequest) -> RegisterRequest:
         core = self.view.core
         assert core is not None, "the agent starts the session"
-        tasks = list_held_tasks(core.tasks, core.orphans)
+        tasks = list_held_tasks(core.tasks, core.orphans, self.copies.list_last_writers())
         return replace(request, position=core.position, tasks=tasks)
 
     def _create_handlers(self) -> OperationHandlers:

@@ -16,6 +16,7 @@ import msgspec
 
 from skep.domain.base import TaskId, decoder, encode, replace
 from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.positions import HeldTask
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.storage.core import copies as rules
@@ -119,7 +120,12 @@ class Inventory:
         return marker
 
     async def write(
-        self, name: str, marker: Marker, *, writers: tuple[TaskId, ...] | None = None
+        self,
+        name: str,
+        marker: Marker,
+        *,
+        writers: tuple[TaskId, ...] | None = None,
+        last_task: HeldTask | None = None,
     ) -> None:
         """Store a copy's marker, and remember its directory as the one with the latest writes."""
         found, previous = self._found[name], self.known.get(name)
@@ -127,6 +133,7 @@ class Inventory:
             # Any other directory is older from now on, even if a stale one has been accepted.
             marker = replace(marker, generation=max(marker.generation, previous.generation))
             writers = previous.writers if writers is None else writers
+            last_task = last_task or previous.last_task
         if found.can_mark and marker != found.marker:
             await self.store.mark(found, marker)
             self._found[name] = replace(found, marker=marker)
@@ -138,6 +145,7 @@ class Inventory:
             is_marked=found.can_mark,
             generation=marker.generation,
             writers=writers or (),
+            last_task=last_task,
         )
         await self._remember(known, is_required=not found.can_mark or bool(writers))
 

@@ -12,6 +12,7 @@ from skep.domain.messages.session import Assignment
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT, CopyReport, CopyWriter, LocalCopy
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.positions import HeldTask
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import StorageKind, is_directory_volume, list_copies, storage_of
@@ -20,6 +21,7 @@ from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Timer
 from skep.worker.copies.inventory import Inventory, Unreadable
 from skep.worker.core.agent import AgentCore
+from skep.worker.core.held_tasks import describe_task
 from skep.worker.engine.protocol import ExistingState
 from skep.worker.storage.core import copies as rules
 from skep.worker.storage.core.copies import CopyStore
@@ -106,6 +108,11 @@ class CopyTracker:
         return tuple(copies), tuple(unavailable)
 
     # ------------------------------------------------------------------------------------ tasks
+
+    def list_last_writers(self) -> list[HeldTask]:
+        """Return the task that last started with write access to each copy."""
+        known = (copy for engine in self.inventories.values() for copy in engine.known.values())
+        return [copy.last_task for copy in known if copy.last_task is not None]
 
     def find_blocker(self, assignment: Assignment) -> str:
         """Return why a task cannot start, according to the last scan, or "" if it can."""
@@ -347,7 +354,9 @@ async def _add_writer(
     others: tuple[TaskId, ...] = ()
     if known is not None and known.marker.id == marker.id:
         others = tuple(task_id for task_id in known.writers if task_id != task.id)
-    await inventory.write(name, rules.bind(marker, found), writers=(*others, task.id))
+    last_task = None if task.origin or task.is_extra else describe_task(assignment)
+    marker = rules.bind(marker, found)
+    await inventory.write(name, marker, writers=(*others, task.id), last_task=last_task)
 
 
 async def _release(inventory: Inventory, names: Iterable[str], task_id: TaskId) -> None:

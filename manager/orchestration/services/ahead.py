@@ -12,7 +12,7 @@ from skep.domain.base import replace
 from skep.domain.release_digest import release_digest
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Node, NodeRole
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.positions import HeldTask
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import has_writable_storage
@@ -63,6 +63,7 @@ def list_claims(view: View, service: Service, node: Node) -> list[HeldTask]:
     """
     reported = () if node.newer_state is None else node.newer_state.tasks
     claims = [t for t in reported if t.service_name == service.name and not view.get(Task, t.id)]
+    claims = [t for t in claims if not is_superseded(view, service, node, t)]
     confirmed = {
         slot
         for slot, task in (_find_latest_tasks(view, service) if claims else {}).items()
@@ -73,6 +74,19 @@ def list_claims(view: View, service: Service, node: Node) -> list[HeldTask]:
     if confirmed and service.spec.replicas <= 1:
         return []
     return [claim for claim in claims if claim.slot not in confirmed]
+
+
+def is_superseded(view: View, service: Service, node: Node, held: HeldTask) -> bool:
+    """Return whether the database knows what became of a slot after one of its tasks finished."""
+    if held.is_live:
+        return False
+    latest = _find_latest_tasks(view, service).get(held.slot)
+    return (latest is not None and latest.created_at_ns > held.created_at_ns) or any(
+        old.node_id == node.id and old.retained_at_ns > held.created_at_ns
+        for volume in view.all(Volume)
+        if any(place.service_name == service.name for place in volume.locations)
+        for old in volume.old_copies
+    )
 
 
 def _find_latest_tasks(view: View, service: Service) -> dict[int, Task]:

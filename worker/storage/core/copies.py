@@ -15,6 +15,7 @@ from typing import Protocol
 
 from skep.domain.base import Struct, TaskId, replace
 from skep.domain.rows.copies import CopyWriter, ExpectedCopy, LocalCopy
+from skep.domain.rows.positions import HeldTask
 from skep.domain.spec.storage import Mount
 
 BACKUP_IDS_LIMIT = 16
@@ -88,6 +89,8 @@ class KnownCopy(Struct, frozen=True, kw_only=True):
     """The generation of the latest writes, even if they could not be recorded in the marker."""
     writers: tuple[TaskId, ...] = ()
     """The tasks that may be writing to `directory`."""
+    last_task: HeldTask | None = None
+    """The regular task that started last with write access, for managers that have lost it."""
 
 
 class CopyStore(Protocol):

@@ -30,7 +30,7 @@ from skep.manager.orchestration.scheduler.core.filters import loads_by_node
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.orchestration.services.ahead import list_claims
+from skep.manager.orchestration.services.ahead import is_superseded, list_claims
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 
@@ -95,8 +95,16 @@ def discard_newer_state(
     for claim in found:
         is_awaited = claim.held.is_live and not claim.service.spec.mode.is_job
         if is_awaited and tx.get(Task, claim.held.id) is None:
-            tx.create(claim.build_task())
+            _await_exit(tx, claim)
     return tuple(effects)
+
+
+def _await_exit(tx: Transaction, claim: _Claim) -> None:
+    """Record a live task, and discard the successors that were created without regard to it."""
+    for task in tx.tasks_of_service(claim.service.id):
+        if task.is_wanted and task.node_id is None:
+            tx.update(replace(task, desired_state=DesiredState.REMOVE))
+    tx.create(claim.build_task())
 
 
 def _find_claims(tx: Transaction, nodes: Sequence[Node]) -> Iterator[_Claim]:
@@ -110,9 +118,9 @@ def _find_claims(tx: Transaction, nodes: Sequence[Node]) -> Iterator[_Claim]:
 def _describe_changes(tx: Transaction, node: Node) -> Iterator[str]:
     assert node.newer_state is not None, node.id
     for held in node.newer_state.tasks:
-        if tx.get(Task, held.id) is not None:
-            continue
         service = tx.named(Service, held.service_name)
+        if tx.get(Task, held.id) or (service and is_superseded(tx, service, node, held)):
+            continue
         subject = f"{held.service_name or f'task {held.id}'} on {node.name}"
         if service is not None and held.release != release_digest(service.spec):
             image = service.spec.task.run.image
