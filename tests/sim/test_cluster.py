@@ -127,7 +127,11 @@ def test_no_violations_without_faults(jobs: dict[Job, Future[Any]], job: Job) ->
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", [*_jobs_for("data", 0, 3), *_jobs_for("calm-data", 200)], ids=str)
+@pytest.mark.parametrize(
+    "job",
+    [*_jobs_for("data", 0, 3), *_jobs_for("calm-data", 200), *_jobs_for("tampered-data", 1, 2)],
+    ids=str,
+)
 def test_random_stacks_keep_single_writer_and_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
@@ -249,7 +253,9 @@ def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None
 
 
 @pytest.mark.parametrize(
-    "job", [*_jobs_for("late-disk", 0, 1), *_jobs_for("moved-data-root", 0)], ids=_name
+    "job",
+    [*_jobs_for("late-disk", 0, 1), *_jobs_for("late-reader", 0), *_jobs_for("moved-data-root", 0)],
+    ids=_name,
 )
 def test_data_survives_changes_to_a_disk(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

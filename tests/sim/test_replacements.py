@@ -1,4 +1,4 @@
-"""Every way a task is replaced, crossed with every kind of storage, on a simulated cluster."""
+"""Every way a task is replaced, and every outside event, crossed with every kind of storage."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
 from tests.sim.cluster.database_stacks import Cell, Outcome
 from tests.sim.cluster.databases import Kind
 from tests.sim.environment.world import World, simulate
+from tests.sim.scenarios.outside import EVENTS, KINDS, State, cause_event
 from tests.sim.scenarios.races import RACES
 from tests.sim.scenarios.replacements import WAYS, replace_tasks
 
 pytestmark = pytest.mark.sim
 
 STORAGE_PAGE = Path(__file__).parents[2] / "docs" / "storage.md"
-HEADING = "## What happens when a task is replaced\n"
 
 SAME, ANY = Outcome.SAME_NODE, Outcome.ANY_NODE
 NODE, FENCING, DECISION = Outcome.AFTER_RETURN, Outcome.AFTER_FENCING, Outcome.AFTER_DECISION
@@ -42,6 +41,22 @@ TABLE = {
     "cluster restore": (DECISION, DECISION, DECISION, DECISION, DECISION, DECISION, ANY),
 }
 
+DISK, ADMIN = Outcome.AFTER_MOUNT, Outcome.AFTER_RESUME
+RUNNING, *WITHOUT_TASK = ANY_STATE = tuple(State)
+# Columns are in the order of `KINDS`. None stands for a kind that the event does not apply to.
+EVENT_TABLE = (
+    ("no event", ANY_STATE, (SAME, SAME, SAME, SAME, ANY, ANY)),
+    ("data exists before the first deploy", ANY_STATE, (SAME, None, None, SAME, ANY, ANY)),
+    ("volume prune", [RUNNING], (SAME, SAME, SAME, SAME, ANY, ANY)),
+    ("volume prune", WITHOUT_TASK, (DECISION, DECISION, DECISION, SAME, ANY, ANY)),
+    ("boot without the disk", ANY_STATE, (DISK, DISK, DISK, DISK, ANY, ANY)),
+    ("moved data root", [RUNNING], (DECISION, DECISION, DECISION, SAME, ANY, ANY)),
+    ("moved data root", WITHOUT_TASK, (SAME, SAME, SAME, SAME, ANY, ANY)),
+    ("reverted managers", ANY_STATE[:3], (ADMIN, ADMIN, ADMIN, ADMIN, ADMIN, ADMIN)),
+    ("reverted managers", [State.SCALED_TO_ZERO], (ADMIN, ADMIN, ADMIN, ADMIN, ANY, ANY)),
+)
+EVENT_ROWS = {(event, state): row for event, states, row in EVENT_TABLE for state in states}
+
 
 @functools.cache
 def simulate_row(way: str) -> dict[Kind, Cell]:
@@ -55,8 +70,7 @@ def simulate_row(way: str) -> dict[Kind, Cell]:
 
 
 def assert_replaced_safely(cell: Cell) -> None:
-    assert [text for text in cell.violations if text.startswith(SECOND_WRITER)] == []
-    assert [text for text in cell.violations if text.startswith(EMPTY_STORAGE)] == []
+    assert cell.violations == []
     assert cell.outcome is not None, "the task was not replaced"
 
 
@@ -74,9 +88,43 @@ def test_racing_replacement_keeps_single_writer_and_data(way: str) -> None:
         assert_replaced_safely(cell)
 
 
-def test_documented_table_matches_tested_table() -> None:
-    section = STORAGE_PAGE.read_text().partition(HEADING)[2].partition("\n## ")[0]
+@pytest.mark.parametrize("state", State, ids=lambda state: state.name.lower())
+@pytest.mark.parametrize("event", EVENTS)
+def test_outside_event_keeps_single_writer_and_data(event: str, state: State) -> None:
+    cells: dict[Kind, Cell] = {}
+
+    async def scenario(world: World) -> None:
+        cells.update(await cause_event(world, event, state))
+
+    simulate(event, scenario, seed=0)
+    for cell in cells.values():
+        assert_replaced_safely(cell)
+    for kind, expected in zip(KINDS, EVENT_ROWS[event, state], strict=True):
+        outcome = cells[kind].outcome if kind in cells else None
+        # The home node is one of the nodes on which a task with shared storage may start.
+        assert outcome is expected or (expected, outcome) == (ANY, SAME), kind
+
+
+def read_table(heading: str) -> list[list[str]]:
+    section = STORAGE_PAGE.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
     lines = (line for line in section.splitlines() if line.startswith("| "))
-    heading, *rows = ([text.strip() for text in line.strip("|").split("|")] for line in lines)
+    return [[text.strip() for text in line.strip("|").split("|")] for line in lines]
+
+
+def test_documented_table_matches_tested_table() -> None:
+    heading, *rows = read_table("What happens when a task is replaced")
     assert heading[1:] == [kind.value[0].upper() + kind.value[1:] for kind in Kind]
     assert rows == [[way, *(outcome.value for outcome in TABLE[way])] for way in WAYS]
+
+
+def test_documented_events_match_tested_events() -> None:
+    heading, *rows = read_table("What happens after a change outside Skep")
+    assert heading[2:] == [kind.value[0].upper() + kind.value[1:] for kind in KINDS]
+    assert rows == [
+        [
+            event,
+            "any" if states == ANY_STATE else ", ".join(state.value for state in states),
+            *(outcome.value if outcome else "does not apply" for outcome in row),
+        ]
+        for event, states, row in EVENT_TABLE
+    ]

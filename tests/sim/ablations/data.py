@@ -16,18 +16,22 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
 from skep.manager.api.control.core import services, stacks
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.recovery.core import reverts
+from skep.manager.orchestration.dispatcher.core import dependencies
 from skep.manager.orchestration.orchestrator import actor as orchestrator
 from skep.manager.orchestration.orchestrator.core import desired_slots, snapshot
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core import storage as placement
 from skep.manager.orchestration.scheduler.core import volumes
-from skep.manager.orchestration.volumes import writers
+from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import losses
 from skep.manager.workloads.stacks.core import renames
+from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation
-from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
+from tests.sim.checkers.data import EMPTY_STORAGE, LAST_COPY, SECOND_WRITER
+from tests.sim.scenarios.outside import State, survive_event
 from tests.sim.scenarios.replacements import replace_safely
 
 Removal = Callable[[pytest.MonkeyPatch], None]
@@ -40,6 +44,16 @@ def _stub(owner: object, name: str, result: object) -> Removal:
 
 def _during_replacement(way: str, violation: str, remove: Removal) -> Ablation:
     return Ablation(remove, partial(replace_safely, way=way), range(3), (violation,))
+
+
+def _after_event(event: str, state: State, violation: str, remove: Removal) -> Ablation:
+    scenario = partial(survive_event, event=event, state=state)
+    return Ablation(remove, scenario, range(3), (violation,))
+
+
+def _ignore_read_paths(patch: pytest.MonkeyPatch) -> None:
+    for module in (dependencies, copies):
+        patch.setattr(module, "list_read_paths", lambda _: [])
 
 
 def _overlap_unless_fenced(patch: pytest.MonkeyPatch) -> None:
@@ -170,6 +184,26 @@ DATA = {
     ),
     "a scale-down keeps the slot with the data": _during_replacement(
         "scale up and down", EMPTY_STORAGE, _keep_any_slot
+    ),
+    "anonymous volumes outlive their containers": _during_replacement(
+        "scale down and up", LAST_COPY, _discard_anonymous_volumes
+    ),
+    "a reader waits for the disk that another service writes to": Ablation(
+        _ignore_read_paths, "late-reader", range(1), (EMPTY_STORAGE,)
+    ),
+    "a node tells reverted managers which tasks last wrote to its copies": _after_event(
+        "reverted managers",
+        State.SCALED_TO_ZERO,
+        EMPTY_STORAGE,
+        _stub(CopyTracker, "list_last_writers", []),
+    ),
+    "a task waits for a writer that reverted managers did not know": _after_event(
+        "reverted managers",
+        State.RUNNING,
+        "alongside",
+        lambda patch: patch.setattr(
+            reverts, "_await_exit", lambda tx, claim: tx.create(claim.build_task())
+        ),
     ),
     "local data is lost after a restore": _during_replacement(
         "cluster restore", EMPTY_STORAGE, _stub(losses, "_needs_data", False)

@@ -1,4 +1,6 @@
-"""Checks that no storage gets a second writer, and that no task silently starts without its data.
+"""Checks that no storage gets a second writer, and that no data is lost without a user's consent.
+
+No task may start without its slot's acknowledged writes, and Skep may not delete their last copy.
 
 The ground truth comes from the machines: which processes are running and which directories they
 have mounted. What is allowed comes from the operator's specs and requests. Neither depends on
@@ -29,6 +31,7 @@ from tests.sim.cluster.volumes import Directory, Mounted
 
 SECOND_WRITER = "second writer"
 EMPTY_STORAGE = "silently empty storage"
+LAST_COPY = "last copy deleted"
 # Slot key for a single replica, regardless of its actual slot number.
 _SINGLE = -1
 
@@ -87,6 +90,12 @@ class DataChecker:
     def note_rename(self, old: str, new: str) -> None:
         """Record that the operator intends service `new` to take over the data of `old`."""
         self._original_names[new] = self._original_name(old)
+
+    def note_existing(self, service: str, directory: Directory) -> None:
+        """Write data to a directory before Skep uses it. The service must start with that data."""
+        generation = next(self._generations)
+        directory.generations.add(generation)
+        self._written[service, _SINGLE, directory.name] = directory, generation
 
     def note_lost(self, machine: str) -> None:
         """Record that a machine is considered lost, so its unfenced tasks may be replaced
@@ -156,6 +165,18 @@ class DataChecker:
         for mounted in new.mounts:
             self._check_data(new, mounted, is_single=is_single)
         self.write(new, is_single=is_single)
+
+    def deleted(self, directory: Directory, remaining: Iterable[Directory]) -> None:
+        """Check that Skep has not deleted the only directory with a slot's last write."""
+        needed = {
+            generation: service
+            for (service, _, _), (_, generation) in self._written.items()
+            if generation in directory.generations
+        }
+        for other in remaining if needed else ():
+            needed = {key: name for key, name in needed.items() if key not in other.generations}
+        for service in sorted(set(needed.values())):
+            self.fail(service, f"{LAST_COPY}: {directory} had the only copy of data of {service}")
 
     def write(self, process: Process, *, is_single: bool) -> None:
         """Simulate writes that the process's successors must find.

@@ -71,6 +71,8 @@ class StorageChecker:
                 case Config() | Secret() | Volume() if is_gone:
                     self._check_unused(row, tables)
                     self._homes.pop(row.name, None)
+                case Volume() if isinstance(change.old, Volume):
+                    self._loss_resolved(change.old, row)
                 case Config() | Secret():
                     if self._contents.setdefault(row.id, row.spec.data) != row.spec.data:
                         self._fail(
@@ -122,6 +124,12 @@ class StorageChecker:
         """Let slots follow an operator's choice of another copy."""
         homes = self._homes.get(view.volume.name, {})
         homes.update({(at.service_name, at.slot): at.node_id for at in view.volume.locations})
+
+    def _loss_resolved(self, old: Volume, new: Volume) -> None:
+        """Free the slots that an operator has allowed to start without their data."""
+        placed = {(at.service_name, at.slot) for at in (*new.locations, *new.lost)}
+        for slot in {(lost.service_name, lost.slot) for lost in old.lost} - placed:
+            self._homes.get(new.name, {}).pop(slot, None)
 
     def _renamed(self, old: Service) -> None:
         """Give a renamed service's successors the locations of its slots."""

@@ -106,6 +106,7 @@ class SimCluster:
             worker = Worker(world, volumes, self.control_addresses, self._started, self._signaled)
             self.workers.append(worker)
             worker.on_deletion = partial(self._volume_deleted, worker)
+            volumes.on_deletion = self._directory_deleted
             worker.connections = self.connections
             self.connections.machines.append(worker.name)
         for worker in self.workers:
@@ -270,6 +271,10 @@ class SimCluster:
     def _volume_deleted(self, worker: Worker, removed: RemovedVolume) -> None:
         running = [assignment.task for assignment in worker.host.assignments()]
         self.checker.storage.volume_deleted(NodeId(worker.name), removed, running)
+
+    def _directory_deleted(self, directory: Directory) -> None:
+        remaining = (found for w in self.workers for found in w.volumes.list_directories())
+        self.checker.data.deleted(directory, remaining)
 
     def _started(self, worker: Worker, assignment: Assignment, given: Mapping[str, bytes]) -> None:
         """Check a starting process, including that its slot's predecessor has exited."""

@@ -21,7 +21,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from tests.sim.checkers.data import EMPTY_STORAGE, Process
 from tests.sim.cluster import lifecycle
-from tests.sim.cluster.cluster import SimCluster
+from tests.sim.cluster.cluster import WORKERS, SimCluster
 from tests.sim.cluster.databases import Kind, make_database
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import World
@@ -44,6 +44,8 @@ class Outcome(enum.Enum):
     ANY_NODE = "any node"
     AFTER_FENCING = "waits for fencing"
     AFTER_RETURN = "waits for the node"
+    AFTER_MOUNT = "waits for the disk"
+    AFTER_RESUME = "waits for an admin"
     AFTER_DECISION = "requires manual recovery"
 
 
@@ -63,9 +65,9 @@ class Databases:
 
     client: Cluster
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, workers: int = WORKERS) -> None:
         self.world = world
-        self.cluster = SimCluster(world, has_storage=True)
+        self.cluster = SimCluster(world, has_storage=True, workers=workers)
         self.home = self.cluster.workers[0]
         self.specs = {
             kind: make_database(f"{name_stack(kind)}_db", kind, _name_data(kind)) for kind in Kind
@@ -73,7 +75,8 @@ class Databases:
         self.cells = {kind: Cell() for kind in Kind}
         self.awaited: Outcome | None = None
         self._awaited_by: dict[TaskId, Outcome | None] = {}
-        self._before: dict[Kind, tuple[TaskId, set[int]]] = {}
+        self._before: dict[Kind, tuple[TaskId | None, set[int]]] = {}
+        self._is_started = False
         self.cluster.checker.data.fail = self._note_violation
         for worker in self.cluster.workers:
             worker.volumes.connect_storage()
@@ -81,9 +84,22 @@ class Databases:
             worker.host.on_start = partial(self._note_start, worker.host.on_start)
 
     def keep_only(self, *kinds: Kind) -> None:
-        """Drop all other databases. Must be called before `create`."""
+        """Stop deploying and observing all other databases."""
         self.specs = {kind: self.specs[kind] for kind in kinds}
         self.cells = {kind: self.cells[kind] for kind in kinds}
+
+    async def start(self) -> None:
+        """Start the cluster, unless it is running."""
+        if not self._is_started:
+            self.client, self._is_started = await start_cluster(self.cluster), True
+
+    def leave_data(self) -> None:
+        """Put data into each database's storage, as seen from the home node, before any deploy."""
+        for kind, spec in self.specs.items():
+            (mount,) = spec.task.run.mounts
+            directory = self.home.volumes.open(mount, mount.source, spec.task.engine)
+            self.cluster.checker.data.note_existing(spec.name, directory)
+            self._before[kind] = None, set(directory.generations)
 
     async def create(self, *, releases: int = 1, declared: int = 1) -> None:
         """Start the cluster, deploy this many releases on the home node, and write data.
@@ -91,7 +107,7 @@ class Databases:
         The specs have `declared` replicas, and the services are then scaled to one.
         """
         self.specs = {kind: replace(spec, replicas=declared) for kind, spec in self.specs.items()}
-        self.client = await start_cluster(self.cluster)
+        await self.start()
         other_nodes = [worker.name for worker in self.cluster.workers[1:]]
         for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.PAUSE)
@@ -107,8 +123,15 @@ class Databases:
             (process,) = self._list_processes(kind)
             assert process.machine == self.home.name, process
             assert len(process.mounts) == (kind is not Kind.NONE), process
-            self.cluster.checker.data.write(process, is_single=True)
-            self._before[kind] = process.task.id, _list_generations(process)
+        self.write()
+
+    def write(self) -> None:
+        """Make each running database write data that its successor must have."""
+        for kind in self.specs:
+            for process in self._list_processes(kind):
+                self.cluster.checker.data.write(process, is_single=True)
+                written = self._before.get(kind, (None, set()))[1] | _list_generations(process)
+                self._before[kind] = process.task.id, written
 
     async def deploy(
         self, change: Callable[[ServiceSpec], ServiceSpec], *, prune: bool = True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -17,6 +17,7 @@ from skep.domain.messages.livemetrics import (
 from skep.domain.messages.netproxy_errors import (
     NetproxyError,
 )
+from skep.domain.messages.paths import PathStatus
 from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
@@ -141,6 +142,7 @@ class Worker:
         self.directed: Callable[[NodeDirective], None] = lambda _: None
         self.equip: Callable[[Env, Agent, NodeDescription], None] = lambda *_: None
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
+        self.probe_paths: Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]] | None = None
         self.read_queue: ReadQueue | None = None
         self.work_on_volume: WorkOnVolume | None = None
         self.start_backup_job: StartBackupJob | None = None
@@ -241,6 +243,7 @@ class Worker:
                 self.resolver,
                 network,
                 on_directive=on_directive,
+                probe_paths=self.probe_paths,
                 queues=self.read_queue,
                 volumes=self.work_on_volume,
                 backups=self.start_backup_job,

@@ -13,10 +13,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from skep.client import Cluster
-from skep.client.errors import ClientError, NotFound
+from skep.client.errors import ClientError, FailedPrecondition, NotFound
 from skep.domain.base import replace
 from skep.domain.messages.control import ResolveImage
+from skep.domain.rows.copies import CopyState, RecordedCopy
 from skep.domain.rows.nodes import Availability, NodeState
+from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import (
     FailureAction,
     Fencing,
@@ -30,6 +32,7 @@ from tests.sim.cluster.databases import Kind, make_database, make_reader
 from tests.sim.cluster.operator_services import Bad, with_release
 
 STACKS = 4
+STOPPED_S = 4.0
 REPLICAS = (0, 1, 1, 1, 2, 3)
 BAD_RELEASES = (None, None, None, Bad.STOP, Bad.CRASH, Bad.IMAGE, Bad.START)
 
@@ -189,6 +192,26 @@ class DataOperator:
             await self._client.nodes.remove(self._rng.choice(down).id, force=True)
 
     async def _accept_losses(self) -> None:
+        """Follow Skep's advice for each volume that needs a decision."""
         for view in await self._client.volumes.list():
+            for copy in view.volume.copies:
+                if copy.state is CopyState.DIVERGED:
+                    await self._copy_live_data(view.volume.name, copy)
             if view.volume.lost:
-                await self._client.volumes.renew(view.volume.name)
+                await self._accept_loss(view.volume)
+
+    async def _accept_loss(self, volume: Volume) -> None:
+        """Start empty or, if the node has other files under that name, with those files."""
+        try:
+            await self._client.volumes.renew(volume.name)
+        except FailedPrecondition:
+            await self._client.volumes.renew(volume.name, node=volume.lost[0].node_name)
+
+    async def _copy_live_data(self, name: str, copy: RecordedCopy) -> None:
+        (worker,) = (worker for worker in self._cluster.workers if worker.name == copy.node_id)
+        await self._client.volumes.renew(name, node=worker.name, stop=True)
+        await asyncio.sleep(STOPPED_S)
+        live = worker.volumes.find_at(name, copy.engine, copy.live_directory)
+        if live is not None and name in worker.volumes.local:
+            worker.volumes.local[name].generations |= live.generations
+        await self._client.volumes.renew(name, node=worker.name)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from skep.domain.base import Pairs, TaskId, pairs
@@ -75,6 +75,7 @@ class MachineVolumes:
         self.machine = machine
         self.notes: Pairs = ()
         self.local: dict[str, Directory] = {}
+        self.on_deletion: Callable[[Directory], None] = lambda _: None
         self.data_root = DATA_ROOT
         self._former_roots: dict[str, dict[str, Directory]] = {}
         self._unmounted: dict[str, Directory] = {}
@@ -117,8 +118,9 @@ class MachineVolumes:
             self.delete(name)
 
     def delete(self, name: str) -> None:
-        """Delete a local volume, if it exists."""
-        self.local.pop(name, None)
+        """Delete a local volume for Skep, if it exists."""
+        if (directory := self.local.pop(name, None)) is not None:
+            self.on_deletion(directory)
 
     def list_anonymous(self, task_id: TaskId) -> Pairs:
         """Return what the engine reports as a task's anonymous volumes, as (target, name)."""
@@ -137,10 +139,21 @@ class MachineVolumes:
             if mount.kind in (MountKind.VOLUME, MountKind.BIND) and mount.source:
                 name = mount.source.replace("{{.Task.Slot}}", slot)
                 source = "" if mount.target in anonymous else name
-                mounted.append(Mounted(source, mount, self._open(mount, name, engine)))
+                mounted.append(Mounted(source, mount, self.open(mount, name, engine)))
         return mounted
 
-    def _open(self, mount: Mount, name: str, engine: str) -> Directory:
+    def has_files(self, name: str) -> bool:
+        """Return whether a volume or host path has been written to, as seen from this machine."""
+        directory = self.local.get(name) or self._shared.get(name)
+        return directory is not None and bool(directory.generations)
+
+    def list_directories(self) -> Iterator[Directory]:
+        """Yield all directories on the machine's disks, including those that are not in use."""
+        for directories in (self.local, self._unmounted, *self._former_roots.values()):
+            yield from directories.values()
+
+    def open(self, mount: Mount, name: str, engine: str) -> Directory:
+        """Return the directory that a mount refers to. A missing one is created empty."""
         if mount.kind is MountKind.BIND:
             is_shared = self._has_network_mount and name.startswith(f"{NETWORK_MOUNT}/")
         else:
@@ -187,7 +200,7 @@ class MachineVolumes:
             if name not in used and not directory.foreign_user
         ]
         for name in unused:
-            self.delete(name)
+            del self.local[name]
         return unused
 
     def unmount_disk(self) -> None:

@@ -21,7 +21,7 @@ from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problem
 from tests.sim.cluster.database_stacks import IMMEDIATE_S, STOP_AFTER_S
 from tests.sim.cluster.databases import Kind, make_database, make_reader
 from tests.sim.cluster.engine import TaskBehavior
-from tests.sim.cluster.lifecycle import read_tables
+from tests.sim.cluster.lifecycle import cut_power, read_tables
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.operator_data import DataOperator
 from tests.sim.environment.nemesis import Nemesis
@@ -47,7 +47,12 @@ async def calm_data(world: World) -> None:
     await _run_databases(world, has_faults=False)
 
 
-async def _run_databases(world: World, *, has_faults: bool) -> None:
+async def tampered_data(world: World) -> None:
+    """Run `data_storm` while a system administrator prunes, unmounts and moves the disks."""
+    await _run_databases(world, has_faults=bool(world.seed % 2), is_tampered=True)
+
+
+async def _run_databases(world: World, *, has_faults: bool, is_tampered: bool = False) -> None:
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
         cluster = SimCluster(world, has_storage=True)
@@ -55,7 +60,8 @@ async def _run_databases(world: World, *, has_faults: bool) -> None:
             worker.volumes.connect_storage(network_mount=worker is not cluster.workers[-1])
             worker.host.behavior.ignores_signal = 0.5
         operator = DataOperator(cluster, await start_cluster(cluster))
-        acting = operator.run(world.now() + STORM_S)
+        activities = [operator.run, *([partial(_tamper, cluster)] if is_tampered else [])]
+        acting = asyncio.gather(*(run(world.now() + STORM_S) for run in activities))
         if has_faults:
             nemesis = make_nemesis(cluster)
             await asyncio.gather(acting, nemesis.run(STORM_S), _cause_outages(cluster, nemesis))
@@ -119,6 +125,25 @@ async def common_files(world: World) -> None:
             await wait_for_services(cluster)
 
 
+async def late_reader(world: World) -> None:
+    """Start the readers of a host path right after its disk was unmounted."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, has_storage=True, managers=1, workers=1)
+        client, (worker,) = await start_cluster(cluster), cluster.workers
+        writer = make_database("shop_db", Kind.BIND, "data")
+        reader = replace(make_reader("shop_reader", writer), replicas=0)
+        stack = StackSpec(name="shop", services=(writer, reader))
+        await client.stacks.deploy(stack, resolve_image=ResolveImage.NEVER)
+        await wait_for_services(cluster)
+        await client.services.scale(writer.name, 0)
+        await world.eventually("it stops", lambda: not cluster.list_running(), within_s=IMMEDIATE_S)
+        worker.volumes.unmount_disk()
+        await client.services.scale(reader.name, 1)
+        await asyncio.sleep(IMMEDIATE_S)
+        worker.volumes.remount_disk()
+        await world.eventually("it starts", lambda: bool(cluster.list_running()), within_s=STORM_S)
+
+
 async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
     """Isolate one machine at a time, for longer than the nemesis does."""
     world, rng = cluster.world, cluster.world.rng("outages")
@@ -130,6 +155,26 @@ async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
         cluster.isolate(machine)
         await asyncio.sleep(min(rng.uniform(*OUTAGE_S), max(end - world.now(), 0.0)))
         world.network.heal_all()
+
+
+async def _tamper(cluster: SimCluster, until: float) -> None:
+    """Change the disks of machines without telling Skep, until the given time."""
+    world, rng = cluster.world, cluster.world.rng("tampering")
+    while world.now() < until:
+        await asyncio.sleep(rng.uniform(1.0, 8.0))
+        worker = rng.choice([w for w in cluster.workers if w.volumes.local] or cluster.workers)
+        event = rng.choice(("prune", "late disk", "data root"))
+        world.trace.fault(event, worker.name)
+        if event == "prune":
+            worker.volumes.prune(worker.host.running())
+        elif event == "data root":
+            worker.volumes.move_data_root(f"/mnt/{world.now()}")
+        else:
+            cut_power(worker)
+            worker.volumes.unmount_disk()
+            cluster.boot()
+            await asyncio.sleep(rng.uniform(0.0, 15.0))
+            worker.volumes.remount_disk()
 
 
 async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
