@@ -16,6 +16,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.sources import RunningTask
 from skep.runtime.env import Env
 
@@ -84,6 +85,15 @@ class BackupContext:
     cluster_id: str
     awaits_nodes: Callable[[], bool] = bool
     """Returns whether it is too early to tell if any node is ahead of the managers."""
+
+    @property
+    def run_prefix(self) -> str:
+        """The prefix of the IDs of backup runs, with which their snapshots are tagged.
+
+        It changes whenever the catalog loses its latest entries, in a restore or a revert.
+        """
+        restored_at_ns = get_settings(self.view).restored_at_ns
+        return f"{self.cluster_id}.{restored_at_ns}-" if restored_at_ns else f"{self.cluster_id}-"
 
     @property
     def view(self) -> View:

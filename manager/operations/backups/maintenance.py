@@ -101,19 +101,19 @@ async def _delete(context: BackupContext, series_id: str, garbage: BackupGarbage
     # A deposed leader does not know the latest backups. This blocks unless it still has a quorum.
     backups = await context.commit(lambda tx: catalog.list_backups(tx, series_id))
     retained = {snapshot_id for backup in backups for snapshot_id in backup.snapshot_ids}
-    # After a disaster recovery, the repository may have good backups that only the old cluster
-    # knew. An unknown snapshot is therefore deleted only if this cluster wrote it.
+    # After a restore or a revert, the repository may have good backups that the catalog has lost.
+    # An unknown snapshot is therefore deleted only if it was written since.
     unused = [
         snapshot_id
         for snapshot_id, tags in snapshots.items()
         if snapshot_id not in retained
-        and (snapshot_id in garbage.snapshot_ids or _is_from(context.cluster_id, tags))
+        and (snapshot_id in garbage.snapshot_ids or _is_from(context.run_prefix, tags))
     ]
     await context.backend.forget(location, unused)
 
 
-def _is_from(cluster_id: str, tags: Iterable[str]) -> bool:
-    return any(tag.startswith(f"{cluster_id}-") for tag in tags)
+def _is_from(run_prefix: str, tags: Iterable[str]) -> bool:
+    return any(tag.startswith(run_prefix) for tag in tags)
 
 
 async def find_damage(

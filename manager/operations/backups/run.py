@@ -62,7 +62,7 @@ class BackupAttempt:
         self._series_id = job.state.series_id
         self._volume = VolumeCapture(context, job, lambda: find_copy(context.view, self._series))
         self._backup_id = context.env.ids.new_id()
-        self._run_id = f"{context.cluster_id}-{self._backup_id}"
+        self._run_id = context.run_prefix + self._backup_id
         self._written_to: RepositoryLocation | None = None
         self._failures: list[BackupFailed] = []
         self._damaged = 0

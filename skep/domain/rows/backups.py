@@ -32,7 +32,7 @@ class BackupSettings(Object, frozen=True, kw_only=True):
     cluster was restored and the old cluster may still be running.
     """
     restored_at_ns: int = 0
-    """When the database was last restored from a backup, or 0 if it never was."""
+    """When the database was last restored from a backup or resumed after a revert, or 0."""
     node_labels: Pairs = ()
     """During the pause, the labels of the old nodes that have not rejoined, by "NODE/LABEL"."""
 

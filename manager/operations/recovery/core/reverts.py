@@ -24,6 +24,7 @@ from skep.domain.storage import is_engine_generated, may_be_anonymous_volume_of
 from skep.explain.operations import display_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.settings import get_settings, save_settings
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId
 from skep.manager.orchestration.scheduler.core.filters import loads_by_node
@@ -90,6 +91,7 @@ def discard_newer_state(
             + "Deploy the latest files with 'skep deploy --detach' and try again, or accept this "
             "with 'skep cluster resume --force'"
         )
+    save_settings(tx, replace(get_settings(tx), restored_at_ns=tx.now_ns))
     for node in nodes:
         _release_node(tx, node)
     for claim in found:

@@ -353,6 +353,17 @@ async def test_retention_spares_what_a_disaster_recovery_needs(leader: Leader) -
 
 
 @with_leader
+async def test_retention_spares_backups_that_a_revert_has_forgotten(leader: Leader) -> None:
+    await leader.back_up(2)
+    forgotten = leader.backups[-1]
+    await leader.put(remove=(forgotten,))
+    await leader.configure(restored_at_ns=forgotten.created_at_ns + 1)
+    await leader.back_up(4)
+    listed = {row.snapshot_id for row in leader.backups}
+    assert set(leader.snapshots) - listed == {forgotten.snapshot_id}
+
+
+@with_leader
 async def test_shorter_retention_frees_space_although_backups_fail(leader: Leader) -> None:
     await leader.back_up(2)
     latest = leader.backups[-1]

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Revision, Volume, revision_id
 from skep.domain.rows.positions import HeldTask, NewerState, StatePosition
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.maintenance import why_cleanup_waits
 from skep.manager.operations.recovery.core.api import resume_cluster
 from skep.manager.workloads.resources.core.find import find
@@ -42,3 +43,4 @@ def test_resuming_follows_a_move_that_the_managers_have_lost() -> None:
     assert resume_cluster(tx, replace(RESUME, force=True), str).nodes == ("n2",)
     assert [place.node_id for place in find(tx, Volume, "data").locations] == ["n2"]
     assert not find(tx, Node, "n2").removed_volumes
+    assert get_settings(tx).restored_at_ns == tx.now_ns, "later backups would be deleted"
