@@ -214,7 +214,7 @@ class Allocator(Reconciler):
         if not due:
             return
         indexes = vip_index_pool(index, self._cursors)
-        for service in sorted(due, key=lambda service: (service.created_at_ns, service.id)):
+        for service in sorted(due, key=lambda service: (service.created_at_ns, service.name)):
             vips = allocate_vips(tx, service, hosts, indexes)
             self._cursors.vip = indexes.cursor
             if vips != service.vips:
