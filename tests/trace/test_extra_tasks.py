@@ -19,7 +19,7 @@ from tests.trace import test_moves as moves
 from tests.trace import test_rebalance as rebalancing
 from tests.trace.support.members import serving
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import db, deploy, run, version_of
+from tests.trace.test_partial_rollback import START_FIRST, db, deploy, run, version_of
 from tests.trace.test_rebalance import stage
 from tests.trace.test_stack_lifecycle import request
 
@@ -109,7 +109,7 @@ def scale_to_zero(scenario: Scenario) -> None:
 
 
 def scale_up(scenario: Scenario) -> None:
-    scenario.stage.update(db(2, **{**scenario.changes, "replicas": 3}))
+    scenario.stage.update(db(2, **{**scenario.changes, "replicas": 3, "update": START_FIRST}))
     assert set(scenario.finish()) == {"db.1", "db.2", "db.3"}
 
 

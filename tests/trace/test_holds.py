@@ -26,7 +26,7 @@ from skep.manager.workloads.resources.core.volumes import remove_volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, run_for, serving
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import UNPULLABLE, db, deploy, run, version_of
+from tests.trace.test_partial_rollback import START_FIRST, UNPULLABLE, db, deploy, run, version_of
 from tests.trace.test_stack_lifecycle import request
 from tests.trace.test_stack_order import after, service, update
 
@@ -76,7 +76,7 @@ def test_services_stop_and_start_in_dependency_order(stage: Stage) -> None:
 def test_a_deploy_waits_for_a_long_hold_and_then_succeeds(stage: Stage) -> None:
     deploy(stage, db(1), service("web"), dependencies=ORDER)
     hold(stage)
-    deploy(stage, db(2, replicas=2), service("web", 2), dependencies=ORDER)
+    deploy(stage, db(2, replicas=2, update=START_FIRST), service("web", 2), dependencies=ORDER)
     stage.create(db(1, "intruder"))
     stage.advance(3600)
     run(stage, 4)

@@ -108,20 +108,22 @@ def test_services_stop_in_reverse_dependency_order(stage: Stage) -> None:
 
 def test_reused_volume_is_kept(stage: Stage) -> None:
     stage.deploy(shop(), lifetime_ns=LIFETIME_NS)
+    stage.create(spec("reader", mounts=(mount("shop-pr1_data", is_read_only=True),)))
     stage.run()
     stage.advance(3 * DAY_S)
     for name in ("shop-pr1_db", "shop-pr1_web"):
         assert [task.is_wanted for task in stage.tasks(name)] == [False]
-    # The preview's services have not stopped yet. From now on, the new stack owns the volume.
+    # The reader delays the removal of the volume, which the new stack then owns.
     stage.work()
     stage.settle()
     stage.deploy(shop())
     stage.run()
     stage.advance(10)
     assert stage.stack("shop-pr1").expires_at_ns is None
+    stage.remove("reader")
     stage.remove_stack("shop-pr1")
     stage.run()
-    stage.advance(10)
+    stage.advance(60)
     assert "shop-pr1_data" in volumes(stage)
 
 

@@ -22,7 +22,7 @@ THIRD_PARTY = {
     "skep/api/codec.py:_locate_error",
     "skep/client/task_files.py:_check_exit",
     "skep/runtime/fastloop.py:_handle_loop_exception",
-    "worker/backups/adapters/helper.py:_mount",
+    "worker/backups/adapters/workspaces.py:_mount",
     "worker/engine/docker/adapters/engine.py:_start",
     "worker/engine/docker/adapters/images.py:_inspect",
     "worker/engine/docker/adapters/logs.py:_request",

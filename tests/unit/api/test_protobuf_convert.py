@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from skep.api import descriptors, protobuf_convert
 from skep.domain import base
 from skep.domain.base import Struct
-from skep.domain.messages.backups import BackupJobFailure, BackupResult
+from skep.domain.messages.backups import BackupJobFailure, BackupResult, RetainedFiles
 from skep.domain.messages.control import CreateServiceRequest, GetRequest
 from skep.domain.messages.joining import JoinToken
 from skep.domain.messages.session import AssignmentSet
@@ -34,7 +34,7 @@ from tests.support.domain import all_structs, any_of, minimal_instance
 
 # Rows that never leave the database, and types that are sent as text.
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
-UNSENT |= {BackupDestination, BackupJobFailure, BackupResult, BackupSettings}
+UNSENT |= {BackupDestination, BackupJobFailure, BackupResult, BackupSettings, RetainedFiles}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.

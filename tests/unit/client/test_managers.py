@@ -33,11 +33,11 @@ def test_add_transfer_leadership_and_remove(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_ambiguous_prefix_is_rejected(cluster: InProcessCluster) -> None:
+def test_short_prefix_matches_no_manager(cluster: InProcessCluster) -> None:
     cluster.start(managers=3)
 
     async def script(sdk: Cluster) -> None:
-        with pytest.raises(client.InvalidArgument):
+        with pytest.raises(client.NotFound):
             await sdk.managers.get("m")
 
     run(cluster, script)

@@ -141,7 +141,9 @@ def test_alternative_port_syntax(port: str, expected: list[tuple[int | None, int
 
 def test_zero_valued_health_check_inherits_from_image() -> None:
     lines = "test: [], interval: 0s, timeout: 0s, start_period: 0s, retries: 0"
-    assert load(container(f"healthcheck: {{{lines}}}")).only.task.run.health == HealthCheck(test=())
+    unset = ("interval_ns", "timeout_ns", "start_interval_ns", "retries")
+    health = load(container(f"healthcheck: {{{lines}}}")).only.task.run.health
+    assert health == HealthCheck(test=(), unset=unset)
 
 
 @pytest.mark.parametrize(

@@ -259,7 +259,7 @@ def test_volumes_are_rendered_under_their_keys() -> None:
     values = stack_values(stack.spec)
     assert values["volumes"] == {
         "data": None,
-        "out": {"name": "out"},
+        "out": {"external": True},
         "shared": {
             "name": "shared",
             "driver": "nfs",
