@@ -12,7 +12,8 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamReque
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.objects import Revision, Task, revision_id
 from skep.domain.rows.operations import Operation, OperationPhase
-from skep.domain.rows.restores import Restore, RestoreTarget
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.spec.storage import SHARED
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
@@ -123,6 +124,7 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         is_dump=part.is_dump,
         size_bytes=part.size_bytes,
         discard_previous=part.discards_previous,
+        requires_empty=volume.driver == SHARED and _prefers_survivors(view, operation, part),
         retain=restore.is_activated if action is BackupAction.REVERT else is_kept,
     )
     if part.retained is not None and is_renamed(volume, restore, part):
@@ -143,6 +145,13 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         task, is_confined = _get_task(view, restore)
         job = replace(job, task_id=task.id, command=restore.load_command, is_confined=is_confined)
     return job
+
+
+def _prefers_survivors(view: View, operation: Operation, part: RestorePart) -> bool:
+    """Return whether the recovery of a cluster, and not a user, has selected a part's backup."""
+    parent = view.get(Operation, operation.parent_id)
+    recovery = None if parent is None else parent.recovery
+    return recovery is not None and not (recovery.is_time_chosen or part.was_partial)
 
 
 def _get_task(view: View, restore: Restore) -> tuple[Task, bool]:

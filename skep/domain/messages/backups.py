@@ -120,6 +120,8 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """For staging, the size of the backup or archive, or 0 if it is unknown."""
     discard_previous: bool = False
     """For staging, whether to delete the volume's files first. No task may be using them."""
+    requires_empty: bool = False
+    """For staging, whether to fail if the volume has files."""
     retain: bool = True
     """Whether COMMIT retains the previous files, or REVERT the files that SWAP had put in place."""
     retained_id: str = ""

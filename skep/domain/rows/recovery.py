@@ -15,6 +15,8 @@ class Recovery(Struct, frozen=True, kw_only=True):
     """The number of nodes that must accept tasks before data is placed."""
     has_shared_storage: bool = False
     """Whether the old cluster had enabled shared storage."""
+    is_time_chosen: bool = False
+    """Whether the user has asked for the data of that time, even if newer data has survived."""
     image_errors: Pairs = ()
     """Why the current attempt could not restore an image, by image ID."""
     storage_error: str = ""

@@ -61,6 +61,8 @@ def stage(request: HelperRequest, workspace: Workspace, archive: Iterable[bytes]
             "it is a mount point, so its files cannot be set aside while a dump is loaded; restore "
             "into a new volume instead"
         )
+    if job.requires_empty and workspace.has_files():
+        raise Rejected("its files have survived, and may be newer than the backup")
     source = _ARCHIVE if job.action is BackupAction.STAGE_ARCHIVE else job.snapshot_id
     source = KEPT + job.retained_id if job.retained_id else source
     if not (directory := workspace.start_staging(job.operation_id, source)):

@@ -106,6 +106,7 @@ def build_database(
         repository=RepositoryLocation(destination=backup.destination.id, path=backup.path),
         node_count=backup.node_count,
         has_shared_storage=any(pool.bricks for pool in old.all(StoragePool)),
+        is_time_chosen=backup.is_time_chosen,
     )
     operation = build_operation(OPERATION_ID, recovery)
     new.put(replace(operation, author=LOCAL, created_at_ns=now_ns, phase_started_at_ns=now_ns))

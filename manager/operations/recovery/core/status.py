@@ -196,6 +196,12 @@ def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
             f"run '{command} --existing'"
         )
     reason = _find_restore_error(view, volume)
+    if reason and volume.driver == SHARED:
+        return (
+            f"volume {volume.name} was not restored: {reason}; its tasks wait until you restore "
+            f"it, or keep its current files by running '{command} --existing' once no old machine "
+            "is writing to them"
+        )
     reason = reason or (recovery.storage_error if volume.driver == SHARED else "")
     return (
         f"volume {volume.name}{f' of {nodes}' if nodes else ''} was not restored: "
