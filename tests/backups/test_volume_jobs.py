@@ -165,6 +165,8 @@ def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
         before, snapshot_id = describe_tree(node.volume), node.save()
         with pytest.raises(Rejected, match=r"not enough space.* required.*--no-retain"):
             node.restore(snapshot_id)
+        with pytest.raises(Rejected, match="its files have survived"):
+            node.restore(snapshot_id, requires_empty=True)
         assert describe_tree(node.volume) == before
         assert os.listdir(node.volume.parent) == ["files"]
         assert node.run(BackupAction.CHECK_SPACE, snapshot_id=snapshot_id).must_discard
