@@ -184,12 +184,18 @@ SUITES: Mapping[str, Suite] = {
         },
     ),
     "durability": Suite(
-        "PostgreSQL loses no commit in 30 random operations; SEED=2 selects another sequence",
+        "PostgreSQL loses no commit in 23 shuffled operations; SEED=2 selects another sequence",
         command=(*PYTEST, "-s"),
         paths=("durability",),
         environment={"SKEP_TEST_DURABILITY": SEED},
         needs_root=True,
-        packages={**_DOCKERD, "pg_lsclusters": "postgresql"},
+        packages={
+            **_DOCKERD,
+            "pg_lsclusters": "postgresql",
+            "docker-compose": "docker-compose",
+            "restic": "restic",
+            "rsync": "rsync",
+        },
     ),
     "kernel": Suite(
         "published ports on Debian's kernel, in an emulated machine",

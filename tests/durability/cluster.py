@@ -13,10 +13,12 @@ from typing import Any
 
 from tests.durability.postgres import IMAGE, IMAGE_VOLUME, IMAGE_WITH_VOLUME, Client
 from tests.support.local_cluster import eventually
+from tests.support.s3 import S3Server
 from tests.support.servers import DEADLINE_S, Machine
 
 STACK = "shop"
 HOST_PATH = "/srv/pg"
+FAILED, USAGE, TIMED_OUT, REFUSED, ROLLED_BACK = 1, 2, 3, 5, 6
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,9 @@ FENCED = Database("fenced", "fenced:/data", is_shared=True)
 BIND = Database("bind", f"{HOST_PATH}:/data")
 LOCAL = Database("local", "local:/data")
 DATABASES = (LOCAL, SHARED, FENCED, Database("anonymous", "/data"), Database("image"), BIND)
+PINNED = tuple(database for database in DATABASES if not database.is_shared)
+# Compose leaves these for Skep to adopt. Anonymous volumes do not survive `docker-compose down`.
+ADOPTED = (LOCAL, BIND)
 
 
 class DataLossError(AssertionError):
@@ -53,26 +58,64 @@ class Cluster:
     """
 
     def __init__(
-        self, machines: Sequence[Machine], client: Client, images: bytes, directory: Path
+        self,
+        machines: Sequence[Machine],
+        client: Client,
+        images: bytes,
+        directory: Path,
+        bucket: S3Server,
     ) -> None:
         self.manager, *self.workers = machines
         self.client = client
         self.images = images
         self.directory = directory
+        self.bucket = bucket
+        self.credentials = directory / "bucket.env"
         self.generation = 1
         self.version = 1
         self._started_s = time.monotonic()
 
     def create(self) -> None:
-        """Install the machines, form the cluster, and deploy the stack."""
+        """Install the machines, form the cluster, and take the stack over from Compose."""
         with ThreadPoolExecutor() as pool:
             machines = (self.manager, *self.workers)
             list(pool.map(lambda machine: machine.install(self.images), machines))
         self.init()
         self.skep("node", "update", "--availability", "drain", self.manager.name)
         self.join(*self.workers)
-        self.deploy()
+        self.credentials.write_text(
+            "".join(f"{name}={value}\n" for name, value in self.bucket.manager.environ.items())
+        )
+        credentials = ("--credentials", str(self.credentials), "--shared-credentials")
+        self.skep("backup", "destination", "add", "bucket", self.bucket.url(), *credentials)
+        self.skep("backup", "policy", "set", "--schedule", "0 3 29 2 *", "--destination", "bucket")
+        self._take_over(self.workers[-1])
         self.verify()
+
+    def _take_over(self, machine: Machine) -> None:
+        """Run the databases with Compose until they have commits, and then deploy the stack."""
+        file = self.directory / "docker-compose.yml"
+        keys = ("image", "environment", "volumes")
+        services = {
+            f"{database.name}{self.generation}": {
+                key: self._describe(database)[key] for key in keys
+            }
+            for database in ADOPTED
+        }
+        file.write_text(json.dumps({"services": services, "volumes": {"local": {}}}))
+        compose = ("docker-compose", "--project-name", STACK, "--file", str(file))
+        self.shell(machine, *compose, "up", "--detach")
+        self.check(ADOPTED)
+        self.deploy(codes=[REFUSED])
+        self.shell(machine, *compose, "down")
+        self.deploy()
+
+    def shell(self, machine: Machine, *command: str) -> str:
+        """Run a command other than `skep`, which must succeed, and return its output."""
+        result = machine.run(*command)
+        self.log(f"{machine.name}$ {' '.join(command)}\n{result.stdout.decode()}")
+        assert result.returncode == 0, f"{' '.join(command)}: {result.stdout.decode()}"
+        return result.stdout.decode()
 
     def init(self, *options: str) -> None:
         """Create a cluster on the manager."""
@@ -113,6 +156,7 @@ class Cluster:
         *options: str,
         avoiding: Mapping[Database, Machine] | None = None,
         broken: bool = False,
+        extra: Mapping[Database, Mapping[str, Any]] | None = None,
         codes: Collection[int] = (0,),
     ) -> str:
         """Deploy the stack.
@@ -120,10 +164,12 @@ class Cluster:
         Args:
             avoiding: The machine that a placement constraint excludes, for each database.
             broken: Make the stateless service that depends on the databases fail.
+            extra: Additional keys for the services of databases.
             codes: Acceptable exit codes.
         """
         services = {
-            f"{database.name}{self.generation}": self._describe(database, avoiding or {})
+            f"{database.name}{self.generation}": self._describe(database, avoiding)
+            | dict((extra or {}).get(database, {}))
             for database in DATABASES
         }
         services["web"] = {
@@ -131,6 +177,7 @@ class Cluster:
             "command": ["false"] if broken else ["sleep", "infinity"],
             "stop_signal": "SIGKILL",
             "depends_on": list(services),
+            "deploy": {"update_config": {"monitor": "1s"}},
         }
         volumes = {"local": {}, "shared": {"driver": "shared"}, "fenced": {"driver": "shared"}}
         file = self.directory / "compose.yaml"
@@ -140,6 +187,38 @@ class Cluster:
     def service(self, database: Database) -> str:
         """Return the name of a database's service."""
         return f"{STACK}_{database.name}{self.generation}"
+
+    def scale(self, databases: Sequence[Database], replicas: int, *options: str) -> None:
+        """Scale the services of databases."""
+        self.skep("scale", *options, *(f"{self.service(name)}={replicas}" for name in databases))
+
+    def find_volume(self, database: Database) -> str:
+        """Return the name by which `skep volume ls` lists a database's storage."""
+        if ":" in database.mount:
+            return HOST_PATH if database is BIND else f"{STACK}_{database.name}"
+        (name,) = (
+            volume["name"]
+            for volume in self.query("volume", "ls")
+            if any(place["service"] == self.service(database) for place in volume["locations"])
+        )
+        return str(name)
+
+    def expect_waiting(self, databases: Sequence[Database]) -> None:
+        """Wait until each database's task reports that it needs a recovery. None may start."""
+
+        def are_waiting() -> bool:
+            for database in databases:
+                if self.client.servers(database.name):
+                    raise DataLossError(f"{database.name} started before its data was restored")
+            tasks = [str(task) for task in self.query("ps")]
+            return all(
+                any(self.service(database) in task and " recover " in task for task in tasks)
+                for database in databases
+            )
+
+        eventually(are_waiting, DEADLINE_S, "the databases wait for a recovery")
+        self.skep("ps", "--no-trunc")
+        self.skep("volume", "ls")
 
     def locate(self, database: Database) -> Machine:
         """Return the machine on which a database's server runs."""
@@ -162,6 +241,10 @@ class Cluster:
             DataLossError: An acknowledged commit is missing, or two servers have overlapped.
         """
         self.skep("service", "wait", "--quiet", *map(self.service, databases))
+        self.check(databases)
+
+    def check(self, databases: Sequence[Database] = DATABASES) -> None:
+        """Like `verify`, but without asking Skep."""
         problems = [problem for database in databases if (problem := self._check(database))]
         problems += [f"{name} had two servers at once" for name in sorted(self.client.overlaps)]
         if problems:
@@ -179,7 +262,9 @@ class Cluster:
         missing = max(eventually(find_missing, DEADLINE_S, f"{database.name} commits"), key=len)
         return f"{database.name} lost {len(missing)} acknowledged commits" if missing else ""
 
-    def _describe(self, database: Database, avoiding: Mapping[Database, Machine]) -> dict[str, Any]:
+    def _describe(
+        self, database: Database, avoiding: Mapping[Database, Machine] | None = None
+    ) -> dict[str, Any]:
         service: dict[str, Any] = {
             "image": IMAGE if database.mount else IMAGE_WITH_VOLUME,
             "environment": {
@@ -194,13 +279,13 @@ class Cluster:
                 "start_period": "2m",
                 "start_interval": "2s",
             },
-            "deploy": {},
+            "deploy": {"update_config": {"monitor": "1s"}, "restart_policy": {"delay": "1s"}},
         }
         if database is SHARED:
-            service["deploy"]["update_config"] = {"order": "stop-first"}
+            service["deploy"]["update_config"]["order"] = "stop-first"
         if database is FENCED:
             service["x-on-disconnect"] = "stop-after 20s"
-        if database in avoiding:
+        if avoiding and database in avoiding:
             constraint = f"node.hostname != {avoiding[database].name}"
             service["deploy"]["placement"] = {"constraints": [constraint]}
         return service

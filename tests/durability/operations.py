@@ -11,16 +11,21 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
+from tests.durability import incidents
 from tests.durability.cluster import (
     BIND,
     DATABASES,
     FENCED,
     HOST_PATH,
+    PINNED,
+    REFUSED,
+    ROLLED_BACK,
     SHARED,
     STACK,
+    TIMED_OUT,
+    USAGE,
     Cluster,
     Database,
-    DataLossError,
 )
 from tests.support.local_cluster import eventually
 from tests.support.servers import DEADLINE_S, Machine
@@ -28,8 +33,6 @@ from tests.support.servers import DEADLINE_S, Machine
 Operation = Callable[[Cluster, Random], None]
 Backup = Mapping[Database, set[int]]
 """The acknowledged commits in the backup of each database."""
-
-USAGE, TIMED_OUT, REFUSED, ROLLED_BACK = 2, 3, 5, 6
 
 
 def restart_skep(cluster: Cluster, _: Random) -> None:
@@ -115,8 +118,15 @@ def change_constraints(cluster: Cluster, _: Random) -> None:
 
 def scale(cluster: Cluster, _: Random) -> None:
     """Scale to zero and back to one."""
-    _scale(cluster, DATABASES, 0)
-    _scale(cluster, DATABASES, 1)
+    cluster.scale(DATABASES, 0)
+    cluster.scale(DATABASES, 1)
+
+
+def scale_to_two(cluster: Cluster, _: Random) -> None:
+    """Request a second replica of each database, which is rejected."""
+    for database in DATABASES:
+        cluster.skep("scale", f"{cluster.service(database)}=2", codes=[REFUSED])
+    cluster.deploy(extra={BIND: {"scale": 2}}, codes=[REFUSED])
 
 
 def disconnect_node(cluster: Cluster, _: Random) -> None:
@@ -139,9 +149,8 @@ def power_off_node(cluster: Cluster, _: Random) -> None:
 
 def remove_node(cluster: Cluster, random: Random) -> None:
     """Lose a node with its disk, remove it, join a new one, and restore backups."""
-    pinned = [database for database in DATABASES if not database.is_shared]
-    machine = cluster.locate(random.choice(pinned))
-    lost = [database for database in pinned if cluster.locate(database) is machine]
+    machine = cluster.locate(random.choice(PINNED))
+    lost = [database for database in PINNED if cluster.locate(database) is machine]
     # Otherwise the removal would have to wait five minutes for the default fencing.
     cluster.deploy(avoiding={SHARED: machine})
     backup = _back_up(cluster, lost)
@@ -152,7 +161,7 @@ def remove_node(cluster: Cluster, random: Random) -> None:
     cluster.skep("node", "rm", "--force", machine.name)
     machine.install(cluster.images)
     cluster.join(machine)
-    _expect_waiting(cluster, lost)
+    cluster.expect_waiting(lost)
     for database in lost:
         _restore(cluster, database, machine, backup)
     cluster.deploy()
@@ -161,7 +170,7 @@ def remove_node(cluster: Cluster, random: Random) -> None:
 def restore_cluster(cluster: Cluster, random: Random) -> None:
     """Destroy the manager and a worker, and restore the cluster from a backup.
 
-    The other worker rejoins with its existing data.
+    The other worker rejoins with its existing data, which its databases use again.
     """
     machines = {database: cluster.locate(database) for database in DATABASES}
     destroyed, survivor = random.sample(cluster.workers, 2)
@@ -175,30 +184,27 @@ def restore_cluster(cluster: Cluster, random: Random) -> None:
     cluster.skep("leave", "--force", on=survivor)
     cluster.init("--restore", file, "--availability", "drain")
     cluster.join(destroyed, survivor)
-    _expect_waiting(cluster, DATABASES)
+    cluster.expect_waiting([db for db in DATABASES if db in lost or db.is_shared])
     for database in DATABASES:
         if database in lost:
             _restore(cluster, database, destroyed, backup)
-        else:
-            node = () if database.is_shared else ("--node", survivor.name)
-            cluster.skep("volume", "recover", _find_volume(cluster, database), "--existing", *node)
+        elif database.is_shared:
+            cluster.skep("volume", "recover", cluster.find_volume(database), "--existing")
+    cluster.skep("cluster", "resume")
 
 
 OPERATIONS: tuple[Operation, ...] = (
     *(update, restart, crash, roll_back_services, roll_back_stack, rename, drain, restart_skep),
-    *(change_constraints, scale, disconnect_node, power_off_node, remove_node, restore_cluster),
+    *(change_constraints, scale, scale_to_two, disconnect_node, power_off_node),
+    *(remove_node, restore_cluster),
 )
 
 
-def plan(random: Random, count: int) -> list[Operation]:
-    """Return `count` operations, with each kind at least once."""
-    operations = [*OPERATIONS, *random.choices(OPERATIONS, k=count - len(OPERATIONS))]
+def plan(random: Random) -> list[Operation]:
+    """Return all operations and incidents in a random order."""
+    operations = [*OPERATIONS, *incidents.INCIDENTS]
     random.shuffle(operations)
     return operations
-
-
-def _scale(cluster: Cluster, databases: Sequence[Database], replicas: int) -> None:
-    cluster.skep("scale", *(f"{cluster.service(name)}={replicas}" for name in databases))
 
 
 def _await_failover(cluster: Cluster, machine: Machine) -> None:
@@ -214,34 +220,20 @@ def _await_failover(cluster: Cluster, machine: Machine) -> None:
     cluster.skep("ps")
 
 
-def _find_volume(cluster: Cluster, database: Database) -> str:
-    """Return the name by which `skep volume ls` lists a database's storage."""
-    if ":" in database.mount:
-        return HOST_PATH if database is BIND else f"{STACK}_{database.name}"
-    service = cluster.service(database)
-    volumes = cluster.query("volume", "ls")
-    (name,) = (
-        volume["name"]
-        for volume in volumes
-        if any(place["service"] == service for place in volume["locations"])
-    )
-    return str(name)
-
-
 def _back_up(cluster: Cluster, databases: Sequence[Database]) -> Backup:
     """Save the files of stopped databases, and start them again."""
     if not databases:
         return {}
     machines = {database: cluster.locate(database) for database in databases}
-    _scale(cluster, databases, 0)
+    cluster.scale(databases, 0)
     for database in databases:
         file = str(cluster.directory / f"{database.name}.tar")
         if database is BIND:
             machines[database].execute("tar", "-C", HOST_PATH, "-cf", file, ".")
         else:
-            cluster.skep("volume", "export", "--overwrite", _find_volume(cluster, database), file)
+            cluster.skep("volume", "export", "--overwrite", cluster.find_volume(database), file)
     backup = {database: cluster.client.acknowledged(database.name) for database in databases}
-    _scale(cluster, databases, 1)
+    cluster.scale(databases, 1)
     cluster.verify()
     return backup
 
@@ -254,22 +246,4 @@ def _restore(cluster: Cluster, database: Database, machine: Machine, backup: Bac
         machine.execute("tar", "-C", HOST_PATH, "-xf", file)
         cluster.skep("volume", "recover", HOST_PATH, "--existing", "--node", machine.name)
     else:
-        cluster.skep("volume", "import", _find_volume(cluster, database), file)
-
-
-def _expect_waiting(cluster: Cluster, databases: Sequence[Database]) -> None:
-    """Wait until each database's task reports that it needs a restore. None may start."""
-
-    def are_waiting() -> bool:
-        for database in databases:
-            if cluster.client.servers(database.name):
-                raise DataLossError(f"{database.name} started before its data was restored")
-        tasks = [str(task) for task in cluster.query("ps")]
-        return all(
-            any(cluster.service(database) in task and "volume recover" in task for task in tasks)
-            for database in databases
-        )
-
-    eventually(are_waiting, DEADLINE_S, "the databases wait for a restore")
-    cluster.skep("ps", "--no-trunc")
-    cluster.skep("volume", "ls")
+        cluster.skep("volume", "import", cluster.find_volume(database), file)

@@ -29,7 +29,7 @@ QUERY_DEADLINE_S = 60.0
 _ENTRYPOINT = """#!/bin/sh -e
 mkdir -p "$PGDATA"
 chown postgres "$PGDATA" "$PGDATA/.."
-[ -e "$PGDATA/PG_VERSION" ] || su postgres -c "$BIN/initdb --auth=trust --no-sync --no-locale"
+[ -e "$PGDATA/PG_VERSION" ] || su postgres -c "$BIN/initdb --auth=trust --no-sync $INITDB"
 exec su postgres -c "exec $BIN/postgres -k /tmp -c shared_buffers=8MB -c cluster_name=$DATABASE"
 """
 
@@ -54,6 +54,8 @@ def build_images(installation: Path) -> bytes:
     files["entrypoint"] = _ENTRYPOINT.encode()
     layers = (busybox_files(), layer_of(files))
     environment = [f"PATH=/bin:{installation}/bin", f"BIN={installation}/bin", "TZ=UTC"]
+    # Small WAL segments keep backups and copies fast.
+    environment.append("INITDB=--no-locale --wal-segsize=1")
     config = {"Cmd": ["/entrypoint"], "Env": environment, "StopSignal": "SIGINT"}
     return archive_of(
         {
@@ -84,6 +86,7 @@ class Client:
         """The databases that had two servers at the same time."""
         self._psql = str(installation / "bin/psql")
         self._acknowledged: defaultdict[str, set[int]] = defaultdict(set)
+        self._by_server: defaultdict[Server, set[int]] = defaultdict(set)
         self._numbers = itertools.count()
         self._lock = threading.Lock()
         self._stopped = threading.Event()
@@ -103,6 +106,11 @@ class Client:
         """Return the rows that a database must have."""
         with self._lock:
             return set(self._acknowledged[database])
+
+    def acknowledged_by(self, server: Server) -> set[int]:
+        """Return the rows that one server has committed."""
+        with self._lock:
+            return set(self._by_server[server])
 
     def forget(self, database: str, rows: set[int]) -> None:
         """Stop expecting rows that were discarded by restoring a backup."""
@@ -164,6 +172,7 @@ class Client:
                     return
                 with self._lock:
                     self._acknowledged[server.database].add(row)
+                    self._by_server[server].add(row)
                     self.total += 1
 
 

@@ -8,16 +8,14 @@ from random import Random
 import pytest
 
 from tests.durability import operations
-from tests.durability.cluster import STACK, Cluster, DataLossError
-
-OPERATION_COUNT = 30
+from tests.durability.cluster import LOCAL, STACK, Cluster, DataLossError
 
 
 @pytest.mark.timeout(2 * 3600)
 def test_random_operations_lose_no_commit(cluster: Cluster) -> None:
     seed = int(os.environ["SKEP_TEST_DURABILITY"])
     random = Random(seed)
-    for number, operation in enumerate(operations.plan(random, OPERATION_COUNT), 1):
+    for number, operation in enumerate(operations.plan(random), 1):
         cluster.log(f"===== seed {seed}, operation {number}: {operation.__name__}")
         operation(cluster, random)
         cluster.verify()
@@ -27,6 +25,8 @@ def test_random_operations_lose_no_commit(cluster: Cluster) -> None:
 
 def test_lost_commits_are_detected(cluster: Cluster) -> None:
     cluster.skep("stack", "rm", "--volumes", "--yes", STACK)
+    # The stack did not create the volume that it adopted.
+    cluster.skep("volume", "rm", "--force", cluster.find_volume(LOCAL))
     cluster.deploy()
     with pytest.raises(DataLossError, match=r"local lost \d+ .* anonymous lost \d+ ") as error:
         cluster.verify()

@@ -61,6 +61,8 @@ class Machine:
         self.name = name
         self.address = lab.address(name)
         self.node_ids: set[str] = set()
+        self.enter_network = ("nsenter", f"--net={lab.path(name)}")
+        """A command prefix that selects the machine's network, which outlives its power."""
         self._lab = lab
         self._disk = directory / name
         self._unshare: subprocess.Popen[bytes] | None = None
@@ -86,7 +88,7 @@ class Machine:
         namespaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child")
         script = ("sh", "-ec", _BOOT, "sh", str(self._disk), self.name)
         self._unshare = subprocess.Popen(
-            ("nsenter", f"--net={self._lab.path(self.name)}", "unshare", *namespaces, *script),
+            (*self.enter_network, "unshare", *namespaces, *script),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env=self._environ(),
@@ -96,8 +98,27 @@ class Machine:
         assert line == b"booted\n", line.decode()
         pid = self._unshare.pid
         self._init_pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
-        eventually(lambda: self.run("docker", "version").returncode == 0, DEADLINE_S, "dockerd")
+        self._wait_for_docker()
         self.start_skep()
+
+    def stop_docker(self) -> None:
+        """Stop dockerd. Its containers keep running, because of `live-restore`."""
+        self._stop_daemon("/run/docker.pid")
+
+    def start_docker(self) -> None:
+        """Start dockerd again."""
+        log = self._disk.with_name(f"{self.name}.dockerd.log")
+        self.execute("sh", "-c", f"setsid dockerd >>{log} 2>&1 &")
+        self._wait_for_docker()
+
+    def _wait_for_docker(self) -> None:
+        eventually(lambda: self.run("docker", "version").returncode == 0, DEADLINE_S, "dockerd")
+
+    def _stop_daemon(self, pid_file: str) -> None:
+        pid = self.path(pid_file).read_text().strip()
+        self.execute("kill", pid)
+        self.execute("tail", f"--pid={pid}", "--sleep-interval=0.1", "-f", "/dev/null")
+        self.path(pid_file).unlink(missing_ok=True)
 
     def power_off(self) -> None:
         """Kill all processes at once. Written data survives, even if it was not synced."""
@@ -131,11 +152,12 @@ class Machine:
     def stop_skep(self) -> None:
         """Stop the Skep daemons as systemd does, leaving tasks running."""
         for program in reversed(MODULES):
-            if (file := self.path(f"/run/{program}.pid")).exists():
-                pid = file.read_text().strip()
-                self.execute("kill", pid)
-                self.execute("tail", f"--pid={pid}", "--sleep-interval=0.1", "-f", "/dev/null")
-                file.unlink()
+            if self.path(f"/run/{program}.pid").exists():
+                self._stop_daemon(f"/run/{program}.pid")
+
+    def disk_path(self, path: str) -> Path:
+        """Return the host path of a file in /var/lib or /srv, even while the machine is off."""
+        return self._disk / path.removeprefix("/var").removeprefix("/")
 
     def path(self, path: str) -> Path:
         """Return the host path of a file on this machine."""
