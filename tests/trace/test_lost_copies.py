@@ -21,7 +21,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.errors import CallError
 from skep.explain.state import describe_service
-from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
 from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import steps as restore_steps
@@ -39,7 +39,8 @@ from tests.trace.support.operations import IDS, advance_operations, get_latest
 from tests.trace.support.stage import Stage
 from tests.trace.test_moves import nodes
 from tests.trace.test_partial_rollback import DATA, OPT_IN, db, deploy, run, shop, version_of
-from tests.trace.test_stack_lifecycle import request
+from tests.trace.test_stack_lifecycle import request, running
+from tests.trace.test_stack_order import service, update
 from tests.trace.test_storage_handover import BIND
 
 __all__ = ["stage"]
@@ -141,9 +142,46 @@ def test_an_assigned_task_gives_up_its_node_and_its_release_survives(
     report(stage, copy())
     run(stage)
     assert version_of(stage, serving(stage)["db.1"]) == 2
-    update = stage.stack().update
-    assert update is not None
-    assert update.state is UpdateState.COMPLETED
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+def deploy_without_data(stage: Stage) -> None:
+    """Start a deploy that waits for the lost data of db, while web is stopped."""
+    deploy(stage, db(1), service("web"))
+    report(stage, copy())
+    request(stage, stop_stack)
+    run(stage, 4)
+    report(stage)
+    request(stage, start_stack, "db")
+    stage.deploy(shop(db(2), service("web")))
+    run(stage)
+    assert update(stage).state is UpdateState.UPDATING
+
+
+def test_a_deploy_that_waits_for_data_lets_services_start_and_restart(stage: Stage) -> None:
+    deploy_without_data(stage)
+    request(stage, start_stack)
+    assert request(stage, restart_stack, "web") == ("web",)
+    run(stage)
+    assert running(stage, "web")
+    report(stage, copy())
+    run(stage)
+    assert version_of(stage, serving(stage)["db.1"]) == 2
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+@pytest.mark.parametrize("names", [(), ("db",), ("web",)])
+def test_a_stop_pauses_a_deploy_that_waits_for_data(stage: Stage, names: tuple[str, ...]) -> None:
+    deploy_without_data(stage)
+    request(stage, stop_stack, *names)
+    run(stage)
+    assert update(stage).state is UpdateState.PAUSED
+    report(stage, copy())
+    request(stage, start_stack)
+    stage.deploy(shop(db(2), service("web")))
+    run(stage)
+    assert version_of(stage, serving(stage)["db.1"]) == 2
+    assert update(stage).state is UpdateState.COMPLETED
 
 
 def test_a_running_task_stays_until_its_data_is_replaced(stage: Stage) -> None:

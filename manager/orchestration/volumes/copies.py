@@ -99,6 +99,12 @@ def needs_data(
     return service.spec.mode.is_counted and not is_exempt
 
 
+def is_waiting_for_data(view: View, service: Service) -> bool:
+    """Return whether a task of a service waits for lost data, which has no time limit."""
+    tasks = (task for task in view.tasks_of_service(service.id) if task.is_wanted)
+    return any(task.status.cause and task.status.cause.is_data_lost for task in tasks)
+
+
 def list_task_copies(view: View, task: Task, node: Node) -> Collection[str]:
     """Return the volumes and host paths with an identity that a task mounts on its node."""
     spec = spec_of(view, task.service_id, task.revision)

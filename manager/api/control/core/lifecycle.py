@@ -18,6 +18,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.runs import mark_runs_replaced
 from skep.manager.orchestration.services.stopped import as_started, as_stopped
+from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.workloads.resources.core.status import service_view
 
@@ -26,7 +27,7 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
     """Stop services, keeping their specs, replica counts and volumes.
 
     Active job runs are ended, and schedules start no new runs. An update that is blocked by a
-    disruption budget may never finish, so it is paused.
+    disruption budget or by lost data may never finish, so it is paused.
 
     Raises:
         CallError: A service does not exist or is being updated, or a run that must not be
@@ -66,18 +67,27 @@ def _awaiting_promotion_error(name: str) -> CallError:
 
 
 def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service]) -> None:
-    """Pause the updates of a stack and of these services, if one of them waits for its budget."""
-    blocked = next((service.name for service in services if service.budget_wait), "")
-    if not blocked:
+    """Pause the updates of a stack and of these services, if they wait for a budget or for data."""
+    if blocked := next((service.name for service in services if service.budget_wait), ""):
+        reason = f"{blocked} was stopped while waiting for its disruption budget"
+    elif blocked := _find_service_without_data(tx, stack):
+        reason = f"services were stopped while {blocked} was waiting for its lost data"
+    else:
         return
-    reason = f"{blocked} was stopped while waiting for its disruption budget"
     paused = {"reason": reason, "message": f"paused because {reason}", "finished_at_ns": tx.now_ns}
     rows: list[Stack | Service] = [stack, *services]
     for row in rows:
+        if isinstance(row, Service) and row.is_awaiting_promotion:
+            raise _awaiting_promotion_error(row.name)
         if row.update is not None and row.update.state.is_active:
             is_rollback = row.update.state.is_rollback
             state = UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED
             tx.update(replace(row, update=replace(row.update, state=state, **paused)))
+
+
+def _find_service_without_data(tx: Transaction, stack: Stack) -> str:
+    """Return the name of a stack's service that waits for lost data, or ""."""
+    return next((row.name for row in _services_of(tx, stack) if is_waiting_for_data(tx, row)), "")
 
 
 def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
@@ -185,10 +195,11 @@ def _select(
     if stack.update is not None and stack.update.state.is_active and not allow_update:
         for name in stack.update.awaiting_promotion:
             raise _awaiting_promotion_error(name)
-        raise failed_precondition(
-            f"stack {stack.name!r} is being updated; wait for the update to finish: skep stack "
-            f"wait {stack.name}"
-        )
+        if not _find_service_without_data(tx, stack):
+            raise failed_precondition(
+                f"stack {stack.name!r} is being updated; wait for the update to finish: skep stack "
+                f"wait {stack.name}"
+            )
     by_name = {service.name: service for service in _services_of(tx, stack)}
     selected: dict[str, Service] = {}
     for name in request.services:
