@@ -34,6 +34,33 @@ def advise_lost(name: str, lost: LostVolume, *, has_service: bool = True) -> str
     )
 
 
+def list_recovery_commands(name: str, node_name: str) -> dict[str, str]:
+    """Return the commands for data that was lost with a node or a cluster, by their effect.
+
+    `node_name` is empty for a shared volume.
+    """
+    quoted, commands = shlex.quote(name), {}
+    existing = f"skep volume recover {quoted} --existing"
+    if name.startswith("/"):
+        commands["use the files that you have copied to a node"] = f"{existing} --node NODE"
+    else:
+        commands["import an export"] = f"skep volume import {quoted} FILE"
+        if node_name:
+            commands["use the files of a node that has rejoined"] = f"{existing} --node {node_name}"
+        else:
+            commands["keep its files once no old machine is writing to them"] = existing
+    # Skep does not delete the files of a shared volume.
+    effect = "start without the data" if node_name else "start even if it is empty"
+    commands[effect] = f"skep volume recover {quoted} --empty"
+    return commands
+
+
+def advise_recovery(name: str, node_name: str) -> str:
+    """Return `list_recovery_commands` as a sentence."""
+    commands = list_recovery_commands(name, node_name).items()
+    return ", or ".join(f"{effect} with '{command}'" for effect, command in commands)
+
+
 def describe_diverged(volume: Volume, copy: RecordedCopy, node_name: str) -> str:
     """State where the live and the stale files of a diverged copy are."""
     subject = f"{name_storage(volume.name)} on node {node_name}"
@@ -54,22 +81,25 @@ def advise_diverged(name: str, node_name: str) -> str:
 
 
 def list_diverged_steps(
-    name: str, copy: RecordedCopy, node_name: str, *, is_stopped: bool = False
+    volume: Volume, copy: RecordedCopy, node_name: str, *, is_stopped: bool = False
 ) -> list[str]:
     """Return the instructions for a diverged copy. The commands are the indented lines."""
     stop, accept = (
-        f"    skep volume recover {shlex.quote(name)} {flag} --node {node_name}"
+        f"    skep volume recover {shlex.quote(volume.name)} {flag} --node {node_name}"
         for flag in ("--stop", "--existing")
     )
     lines = []
     if copy.live_directory == copy.directory:
         if not is_stopped:
             lines += [
-                "If you can put the original directory back, do so. Otherwise, save the data from",
-                "within the running task, with a dump or 'skep cp'. Then stop the tasks:",
+                "If you can put the original directory back, do so. Otherwise, dump a container's",
+                f"database, or copy the files as root on {node_name} from below /proc/PID/root,",
+                "where PID is a process of the task. Then stop the tasks:",
                 stop,
             ]
-        return [*lines, "Put the data back, or recover it with 'skep service recover'."]
+        users = (at.service_name for at in volume.locations if at.node_id == copy.node_id)
+        recover = f"skep service recover {next(users, 'SERVICE')}"
+        return [*lines, f"Put the data back, or recover it with '{recover}'."]
     if not is_stopped:
         lines += ["Stop the tasks:", stop]
     paths = shlex.join((f"{copy.live_directory}/", f"{copy.directory}/"))

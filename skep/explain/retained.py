@@ -23,10 +23,20 @@ def describe_copy(copy: RetainedCopy, node_name: str) -> str:
     return f"{name} ({', '.join(details)})"
 
 
+def advise_use(volume: str, copy: RetainedCopy, node_name: str) -> str:
+    """Return the command that restores a copy, or that exports it if it is incomplete."""
+    selection = f"--retained {name_copy(copy, node_name)}"
+    if copy.is_partial:
+        return f"to salvage its files: skep volume export {volume} FILE {selection}"
+    return f"to bring it back: skep backup restore {volume} {selection}"
+
+
+def advise_deletion(volume: str, ref: str) -> str:
+    """Return the command that deletes the copy that `ref` selects."""
+    return f"to delete it: skep volume rm {volume} --retained {ref}"
+
+
 def describe_commands(volume: str, copy: RetainedCopy, node_name: str) -> str:
     """Return the commands that restore and delete a copy."""
-    selection = f"{volume} --retained {name_copy(copy, node_name)}"
-    use = f"to bring it back: skep backup restore {selection}"
-    if copy.is_partial:
-        use = f"to read it: skep volume export {selection} FILE"
-    return f"{use}\nto delete it: skep volume rm {selection}"
+    deletion = advise_deletion(volume, name_copy(copy, node_name))
+    return f"{advise_use(volume, copy, node_name)}\n{deletion}"

@@ -34,6 +34,7 @@ from skep.domain.storage import (
     writable_storage_of,
 )
 from skep.domain.writers import allows_concurrent_writers, count_writers, list_common_storage
+from skep.explain.copies import advise_recovery
 
 
 def placement_notes(
@@ -186,8 +187,7 @@ def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
     """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
         f"warning: {volume.name} was lost with {node_name}; tasks that mount it remain pending "
-        f"until you run 'skep volume recover {volume.name}' with --existing or --empty"
-        + ("" if volume.is_bind else f", or 'skep volume import {volume.name} FILE'")
+        f"until you restore a backup, or {advise_recovery(volume.name, node_name)}"
         for volume in volumes
         if any(place.node_name == node_name for place in volume.lost)
     ]

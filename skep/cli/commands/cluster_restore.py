@@ -21,6 +21,7 @@ from skep.domain.base import ClusterId
 from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
+from skep.explain.copies import list_recovery_commands
 from skep.machine.managerdisk import write_initial_database
 from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
 from skep.manager.orchestration.pause import is_cluster_paused
@@ -140,7 +141,6 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
     for volume in volumes:
         if not volume.lost:
             continue
-        command = f"skep volume recover {shlex.quote(volume.name)}"
         nodes = sorted({place.node_name for place in volume.lost} - {""})
         where = f"was on {', '.join(nodes)}" if nodes else "is shared"
         services = sorted({place.service_name for place in volume.lost} - {""})
@@ -149,10 +149,9 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
             f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "
             "will not start until its machine rejoins with the data, or you run one of:"
         )
-        if not volume.is_bind:
-            print(f"    skep volume import {shlex.quote(volume.name)} FILE")
-        print(f"    {command} --existing{f' --node {nodes[0]}' if nodes else ''}")
-        print(f"    {command} --empty")
+        commands = list_recovery_commands(volume.name, min(nodes, default=""))
+        for effect, command in commands.items():
+            print(f"    {command}  # {effect}")
 
 
 def print_manual_steps(backup: ClusterBackup) -> None:

@@ -14,6 +14,7 @@ from skep.domain.messages.files import VolumeView
 from skep.domain.rows.copies import RecordedCopy
 from skep.domain.rows.nodes import NodeState
 from skep.explain import copies
+from skep.explain.retained import advise_deletion
 
 
 @session.on_cluster
@@ -44,8 +45,8 @@ async def _recover_lost(cluster: Cluster, view: VolumeView, options: VolumeRecov
     may_conflict = options.empty and node and volume.old_copies
     if may_conflict and volume.old_copy_on((await cluster.nodes.get(node)).id):
         raise Failure(
-            f"node {node} has an old copy of {volume.name}; use it with --existing, "
-            f"or delete it: skep volume rm {volume.name} --retained {node}",
+            f"node {node} has an old copy of {volume.name}; use it with --existing, or, "
+            f"{advise_deletion(volume.name, node)}",
             Exit.REFUSED,
         )
     if options.existing and volume.lost and not volume.is_bind:
@@ -69,7 +70,7 @@ async def _recover_diverged(
     name, node = view.volume.name, (await cluster.nodes.get(copy.node_id)).name
     if not (options.stop or options.existing):
         print(copies.describe_diverged(view.volume, copy, node))
-        print("\n".join(copies.list_diverged_steps(name, copy, node)), flush=True)
+        print("\n".join(copies.list_diverged_steps(view.volume, copy, node)), flush=True)
         raise Failure("nothing was changed", Exit.USAGE)
     await cluster.volumes.renew(view.volume.id, node=copy.node_id, stop=options.stop)
     if options.existing:
@@ -79,7 +80,7 @@ async def _recover_diverged(
         return
     await _wait_until_stopped(cluster, view, copy)
     note(f"no task is using {name} on node {node} anymore")
-    print("\n".join(copies.list_diverged_steps(name, copy, node, is_stopped=True)))
+    print("\n".join(copies.list_diverged_steps(view.volume, copy, node, is_stopped=True)))
 
 
 async def _wait_until_stopped(cluster: Cluster, view: VolumeView, copy: RecordedCopy) -> None:

@@ -22,8 +22,9 @@ def check_settings(
     if use_mesh and not netproxy.get("mesh-mtu"):
         raise OperationError(
             "this machine already manages a cluster without a mesh, and an existing cluster cannot "
-            "be switched to one; back it up, run 'skep leave --force' on every node, and then "
-            "'skep init --mesh --restore BACKUP'",
+            "be switched to one; back it up with its volumes to storage outside the cluster, run "
+            "'skep leave --force' on every node, which deletes Skep's data there, and then 'skep "
+            "init --mesh --restore BACKUP'",
             ErrorKind.REFUSED,
         )
     for flag, requested, configured in (

@@ -172,6 +172,17 @@ def test_abandoned_revert_blocks_the_volume_until_it_is_restored(
     assert is_running(shell, "shop_db")
 
 
+def test_abandoned_restore_stops_the_task_on_a_lost_node(shell: Shell) -> None:
+    shell.cluster.agents.script("shop_db", Hold())
+    restore_id = succeed(shell, "backup restore shop_data -yd")
+    wait_for(shell, OperationPhase.STARTING)
+    shell.cluster.advance(3)
+    kill_database_node(shell)
+    succeed(shell, f"operation cancel {restore_id} --force")
+    assert get_volume(shell).partly_restored_on
+    assert not [task for task in shell.cluster.tasks("shop_db") if task.is_wanted and task.node_id]
+
+
 def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> None:
     for name, stack, tasks in (("anna", "shop", 1), ("ben", "blog", 1)):
         options = f"--role deployer --stacks {stack} --file {shell.directory / name}"

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLoca
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
 from skep.explain.copies import advise_unknown, describe_unknown
+from skep.explain.retained import advise_deletion
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
@@ -155,8 +156,8 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
     copy = volume.old_copy_on(target.id)
     if copy is not None and not (copy.is_partial or move.overwrite):
         return (
-            f"node {target.name} has an old copy of {name}; replace it with --overwrite, or delete "
-            f"it: skep volume rm {name} --retained {target.name}"
+            f"node {target.name} has an old copy of {name}; replace it with --overwrite, or, "
+            f"{advise_deletion(name, target.name)}"
         )
     return why_cannot_retain(volume) if move.overwrite and not move.no_retain else ""
 

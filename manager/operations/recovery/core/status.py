@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
-
 from skep.domain.base import replace
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Service, Volume
@@ -19,6 +17,7 @@ from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import storage_of
+from skep.explain.copies import advise_recovery
 from skep.explain.operations import describe_progress, display_id
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
@@ -179,32 +178,20 @@ def find_waiting_services(view: View) -> set[str]:
 
 
 def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
-    command = f"skep volume recover {shlex.quote(volume.name)}"
     nodes = ", ".join(sorted({lost.node_name for lost in volume.lost}))
     for lost in volume.lost:
         if not lost.prefers_backup and (finding := find_survivor(view, volume, lost.node_name)):
             other = f"for the other choices, run 'skep service recover {lost.service_name}'"
             return f"{describe_choice(volume, finding)}; {other}"
+    advice = advise_recovery(volume.name, min(lost.node_name for lost in volume.lost))
     if volume.is_bind:
-        return (
-            f"bind mount {volume.name} of {nodes} is not part of the backup; copy its files to a "
-            f"node and run '{command} --existing --node NODE'"
-        )
+        return f"bind mount {volume.name} of {nodes} is not part of the backup; {advice}"
     if is_lost_entirely(volume) and volume.driver != SHARED:
-        return (
-            f"volume {volume.name} is on external storage; once no old machine is writing to it, "
-            f"run '{command} --existing'"
-        )
+        return f"volume {volume.name} is on external storage; {advice}"
     reason = _find_restore_error(view, volume)
-    if reason and volume.driver == SHARED:
-        return (
-            f"volume {volume.name} was not restored: {reason}; its tasks wait until you restore "
-            f"it, or keep its current files by running '{command} --existing' once no old machine "
-            "is writing to them"
-        )
     reason = reason or (recovery.storage_error if volume.driver == SHARED else "")
     return (
         f"volume {volume.name}{f' of {nodes}' if nodes else ''} was not restored: "
         f"{reason or 'it has no usable backup outside the old cluster'}; its tasks wait until you "
-        f"restore it, or start without its data by running '{command} --empty'"
+        f"restore it, or {advice}"
     )

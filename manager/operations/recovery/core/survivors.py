@@ -9,7 +9,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.recovery import Recovery
-from skep.explain.copies import name_storage
+from skep.explain.copies import advise_unknown, name_storage
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step, list_children
@@ -85,5 +85,4 @@ def _describe_bypassed(volume: Volume, node: Node) -> str:
         f"node {node.name} has the original copy of {name_storage(volume.name)}, which may be "
         "newer than the data in use"
     )
-    command = f"skep volume export {volume.name} {volume.name}.tar --node {node.name}"
-    return text if volume.is_bind else f"{text}; to save it, run '{command}'"
+    return text if volume.is_bind else f"{text}; {advise_unknown(volume.name, node.name)}"

@@ -9,7 +9,8 @@ from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.operations import OperationPhase, OperationWait
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.explain.text import short_id
+from skep.domain.rows.states import DesiredState
+from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -173,6 +174,7 @@ def abandon(step: Step[Restore], reason: str) -> None:
             retained.record(step, part, RetainedFiles(id=step.id))
     if step.operation.error and step.state.has_displaced_data:
         _mark_partial(step.tx, step.state, step.state.parts[0])
+        _stop_users(step.tx, step.state)
         warn(step, f"the previous data was not put back, so restore the volume again: {reason}")
         finish(step, is_reverted=False)
     else:
@@ -228,11 +230,9 @@ def _describe_data(step: Step[Restore]) -> str:
     if restore.is_swapped and restore.discards_previous:
         return f"--no-retain gave up the previous data of {part.volume}, so restore it again"
     text = f"{part.volume} has its previous data"
-    if any(copy.id == step.id for copy in volume.retained_copies):
-        text += (
-            "; the restored files are retained with what was written to them, and to bring them "
-            f"back: skep backup restore {part.volume} --retained {short_id(step.id)}"
-        )
+    if copy := next((copy for copy in volume.retained_copies if copy.id == step.id), None):
+        advice = advise_use(part.volume, copy, "")
+        text += f"; the restored data is retained with what was written to it; {advice}"
     return text
 
 
@@ -241,6 +241,14 @@ def _mark_partial(tx: Transaction, restore: Restore, part: RestorePart) -> None:
     is_gone = tx.get(Node, node_id or "") is None and bool(volume.lost or volume.locations)
     if node_id is not None and node_id not in volume.partly_restored_on and not is_gone:
         tx.update(replace(volume, partly_restored_on=(*volume.partly_restored_on, node_id)))
+
+
+def _stop_users(tx: Transaction, restore: Restore) -> None:
+    """Stop the tasks on incomplete files. The holds may end before the orchestrator sees them."""
+    volume = get_volume(tx, restore.parts[0])
+    for task in holds.find_users(tx, volume, get_held_node(volume, restore)):
+        if task.is_wanted and task.node_id is not None and not (task.run or task.origin):
+            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
 
 
 def _remove_scratch_volume(tx: Transaction, restore: Restore, part: RestorePart) -> None:

@@ -12,7 +12,8 @@ from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User
 from skep.explain.copies import describe_lost
-from skep.explain.text import format_time, short_id
+from skep.explain.retained import advise_use
+from skep.explain.text import format_time
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -192,10 +193,9 @@ def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
     first = f"remove node {copy.node_name}, then " if copy.down_node_id else ""
     for kept in () if copy.down_node_id else reversed(copy.volume.retained_copies):
         if kept.id and kept.is_available and not kept.is_partial:
-            name = copy.volume.name
             yield (
-                f"{name} has a retained copy from {format_time(kept.retained_at_ns)}; to bring it "
-                f"back: skep backup restore {name} --retained {short_id(kept.id)}"
+                f"{copy.volume.name} has a retained copy from {format_time(kept.retained_at_ns)}; "
+                f"{advise_use(copy.volume.name, kept, '')}"
             )
             break
     for old in copy.volume.old_copies:

@@ -10,7 +10,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.explain.retained import name_copy
+from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step
@@ -25,10 +25,8 @@ def plan_restore(view: View, request: RestoreBackupRequest) -> Restore:
     copy = retained.find_retained(view, volume, request.retained)
     holder = retained.require_holder(view, volume, copy)
     if copy.is_partial:
-        raise failed_precondition(
-            f"that copy of {volume.name} is incomplete; to salvage its files: skep volume export "
-            f"{volume.name} FILE --retained {name_copy(copy, node_name(view, copy.node_id))}"
-        )
+        advice = advise_use(volume.name, copy, node_name(view, copy.node_id))
+        raise failed_precondition(f"that copy of {volume.name} is incomplete; {advice}")
     part = RestorePart(
         volume=volume.name,
         volume_id=volume.id,

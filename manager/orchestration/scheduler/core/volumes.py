@@ -25,7 +25,14 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Task, TaskRole, Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
-from skep.explain.copies import advise_lost, advise_unknown, describe_lost, describe_unknown
+from skep.explain.copies import (
+    advise_lost,
+    advise_recovery,
+    advise_unknown,
+    describe_lost,
+    describe_unknown,
+)
+from skep.explain.retained import advise_deletion
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
     StorageGroup,
@@ -124,10 +131,8 @@ class VolumeLocations:
             if volume and volume.lock and volume.lock.excludes(task.service_id, node_id):
                 excluded[node_id] = locked_reason(volume)
             elif volume and volume.old_copy_on(node_id):
-                command = f"skep volume rm {name} --retained {node.name}"
-                excluded[node_id] = (
-                    f"node {node.name} has an outdated copy; to delete it: {command}"
-                )
+                advice = advise_deletion(name, node.name)
+                excluded[node_id] = f"node {node.name} has an outdated copy; {advice}"
             elif volume and (reason := _why_unknown(requirements, use, volume, node)):
                 excluded[node_id] = reason
         return excluded
@@ -455,24 +460,9 @@ def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
     """Explain why a task is waiting for lost data, and which commands unblock it."""
     if lost.cause is not LossCause.NODE:
         return f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
-    command, import_command = f"skep volume recover {name}", f"skep volume import {name} {name}.tar"
-    if kind is StorageKind.BIND:
-        return (
-            f"bind mount {name} was on node {lost.node_name}, which no longer exists: copy the "
-            f"data to a node and run '{command} --existing --node NODE', or start without it by "
-            f"running '{command} --empty'"
-        )
     if kind is StorageKind.SHARED:
-        return (
-            f"volume {name} predates the cluster restore: restore a backup with "
-            f"'{import_command}', or, once no old machine is writing to it, keep its current files "
-            f"with '{command} --existing'"
-        )
-    return (
-        f"volume {name} was lost with node {lost.node_name}: restore a backup with "
-        f"'{import_command}', use the files on a node that has rejoined with '{command} --existing "
-        f"--node {lost.node_name}', or start with an empty volume with '{command} --empty'"
-    )
+        return f"volume {name} predates the cluster restore: {advise_recovery(name, '')}"
+    return f"{describe_lost(name, lost)}: {advise_recovery(name, lost.node_name)}"
 
 
 def belongs_to_slot(place: VolumeLocation, task: Task) -> bool:

@@ -55,13 +55,17 @@ def find_volume_blocker(view: View, node: Node) -> str:
     )
     services = ", ".join(sorted(set[str]().union(*owners))[:NAMES_LIMIT])
     start = "restart the node and " if node.state is NodeState.DOWN else ""
-    first = min(users)
-    command = f"skep volume export {first} {first}.tar --node {node.name}"
+    advice = (
+        "copy the data from the node first"
+        if any(name.startswith("/") for name in users)
+        else f"move the data first with 'skep node update {node.name} --availability drain "
+        f"--move-volumes', or save each volume with 'skep volume export VOLUME FILE --node "
+        f"{node.name}'"
+    )
     return (
         f"node {node.name!r} has the only copy of volumes {names} (used by {services}); "
-        f"{start}back up the data first "
-        f"({f'copy {first} from the node' if first.startswith('/') else command}), or use --force "
-        "to discard it: the tasks then wait until you restore a backup or accept an empty volume"
+        f"{start}{advice}, or use --force to discard it: the tasks then wait until you restore a "
+        "backup or accept an empty volume"
     )
 
 

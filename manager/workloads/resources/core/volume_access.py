@@ -103,8 +103,7 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
         if eligible and eligible <= node_ids:
             raise failed_precondition(
                 f"every eligible node already has other tasks' data in volume {volume.name!r}, "
-                "which an import would overwrite; add a node, or share the existing data: skep "
-                f"volume recover {volume.name} --empty"
+                "which an import would overwrite; add a node, and try again"
             )
         node_ids = eligible - node_ids
     target_id: NodeId | None = find(view, Node, request.node).id if request.node else None

@@ -23,6 +23,7 @@ from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.domain.storage import retained_targets
 from skep.domain.volumes import is_node_local, volume_name_problem
 from skep.errors import invalid_field
+from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
@@ -147,8 +148,10 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
     if engines and spec.task.engine not in engines:
         raise failed_precondition(
             f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
-            f"cannot be mounted by engine {spec.task.engine!r}; use another volume and move the "
-            "data with 'skep volume export' and 'skep volume import'",
+            f"cannot be mounted by engine {spec.task.engine!r}; to keep the data, run 'skep "
+            f"service scale {spec.name}=0' and 'skep volume export {row.name} FILE --files', "
+            "deploy the service with another volume, scale it to 1 and back to 0 to create that "
+            "volume, and run 'skep volume import VOLUME FILE'",
             f"{field}.source",
         )
 
@@ -361,8 +364,8 @@ def renew_volume(
         )
     if node is not None and (copy := row.old_copy_on(node.id)) and copy.is_partial:
         raise failed_precondition(
-            f"node {node.name} has only an incomplete copy from a failed move; to salvage its "
-            f"files: skep volume export {row.name} FILE --node {node.name}"
+            f"node {node.name} has only an incomplete copy from a failed move; "
+            f"{advise_use(row.name, copy, node.name)}"
         )
     waiting = {lost.service_name for lost in row.lost}
     for at in () if row.is_bind else row.locations:

@@ -259,6 +259,7 @@ def _translate_errors(project: ProjectMount) -> Iterator[None]:
         if error.errno == errno.ENOENT and project.is_file and project.root:
             reason = (
                 f"{what}: the file is not in the volume of {display(project.root)}, which is "
-                "seeded only once; copy it there with 'skep cp'"
+                "seeded only once; deploy without this mount, copy the file into that directory "
+                "with 'skep cp', and add the mount again"
             )
         raise (Rejected if error.errno in _PERMANENT else Retryable)(reason) from error

@@ -379,9 +379,9 @@ def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
     lost = LostVolume(service_name="web", slot=1, node_name="n9")
     volume = replace(placed_at("data"), lost=(lost,))
     explanation = (
-        "no suitable node (volume data was lost with node n9: restore a backup with 'skep volume "
-        "import data data.tar', use the files on a node that has rejoined with 'skep volume "
-        "recover data --existing --node n9', or start with an empty volume with 'skep volume "
+        "no suitable node (volume data was lost with node n9: import an export with 'skep volume "
+        "import data FILE', or use the files of a node that has rejoined with 'skep volume "
+        "recover data --existing --node n9', or start without the data with 'skep volume "
         "recover data --empty')"
     )
     result = SchedulerPass(*NODES, web(volume_mount()), volume, waiting("a"))

@@ -40,7 +40,7 @@ def restored(*rows: Object) -> list[Volume]:
     ("rows", "reason"),
     [
         ((web(volume_mount()), placed_at("data", ("web", 1, "n2"))), "was lost with node n2"),
-        ((web(BIND), BIND_ROW), "bind mount /srv/pg was on node n2"),
+        ((web(BIND), BIND_ROW), "bind mount /srv/pg was lost with node n2"),
         ((web(volume_mount(driver=SHARED)), SHARED_ROW), "predates the cluster restore"),
         ((web(NFS, stop_after_disconnect_ns=10**10),), "predates the cluster restore"),
     ],
