@@ -9,16 +9,23 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.messages.sleep import ServiceActivity, TaskActivity
+from skep.domain.rows.copies import LocalCopy
 from skep.domain.rows.nodes import Availability
+from skep.domain.rows.sleep import SleepStatus, SleepStep
+from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.order import Dependency
+from skep.domain.spec.service import Port
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
 from skep.manager.controllers.notifications.core.copies import observe_copies
+from skep.manager.controllers.sleep.core import steps as sleep_steps
+from skep.manager.controllers.sleep.core.reports import Reports
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.resources.core.restarts import check_restarts
 from skep.manager.workloads.resources.core.volumes import renew_volume
-from tests.trace import test_moves
+from tests.trace import test_moves, test_reboots
 from tests.trace.support.copies import copy, report
 from tests.trace.support.events import stage
 from tests.trace.support.members import serving
@@ -139,6 +146,27 @@ def test_a_move_is_rejected(stage: Stage) -> None:
     diverge(stage)
     with pytest.raises(CallError, match=r"cannot move data: .* is in /old/data"):
         test_moves.start(stage)
+
+
+def test_a_reboot_is_rejected(stage: Stage) -> None:
+    diverge(stage)
+    test_reboots.boot(stage, "n1")
+    with pytest.raises(CallError, match=BOTH):
+        test_reboots.start(stage, "n1", accept=True)
+
+
+@pytest.mark.parametrize(
+    ("found", "step"), [(copy(), SleepStep.DIVERTING), (DIVERGED, SleepStep.NONE)]
+)
+def test_an_idle_service_stays_awake(stage: Stage, found: LocalCopy, step: SleepStep) -> None:
+    policy = AutoscaleSpec(min_replicas=0, max_replicas=1)
+    deploy(stage, db(1, autoscale=policy, ports=(Port(target=80, published=80),)))
+    report(stage, copy())
+    report(stage, found)
+    row, idle = stage.service("db"), TaskActivity(task_id=serving(stage)["db.1"].id, is_idle=True)
+    reports = Reports({row.id: [("n1", ServiceActivity(service_id=row.id, tasks=(idle,)))]})
+    stage.store.commit(lambda tx: sleep_steps.advance(tx, row, reports, age_s=3600.0))
+    assert (stage.service("db").sleep or SleepStatus()).step is step
 
 
 def test_the_notification_names_both_directories(stage: Stage) -> None:
