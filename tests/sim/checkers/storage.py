@@ -127,7 +127,8 @@ class StorageChecker:
 
     def _loss_resolved(self, old: Volume, new: Volume) -> None:
         """Free the slots that an operator has allowed to start without their data."""
-        placed = {(at.service_name, at.slot) for at in (*new.locations, *new.lost)}
+        placed = {(at.service_name, at.slot) for at in new.locations}
+        placed.update((lost.service_name, lost.slot) for lost in new.lost)
         for slot in {(lost.service_name, lost.slot) for lost in old.lost} - placed:
             self._homes.get(new.name, {}).pop(slot, None)
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from functools import partial
 
 import pytest
@@ -60,8 +61,10 @@ async def _run_databases(world: World, *, has_faults: bool, is_tampered: bool = 
             worker.volumes.connect_storage(network_mount=worker is not cluster.workers[-1])
             worker.host.behavior.ignores_signal = 0.5
         operator = DataOperator(cluster, await start_cluster(cluster))
-        activities = [operator.run, *([partial(_tamper, cluster)] if is_tampered else [])]
-        acting = asyncio.gather(*(run(world.now() + STORM_S) for run in activities))
+        until = world.now() + STORM_S
+        acting: Awaitable[object] = operator.run(until)
+        if is_tampered:
+            acting = asyncio.gather(acting, _tamper(cluster, until))
         if has_faults:
             nemesis = make_nemesis(cluster)
             await asyncio.gather(acting, nemesis.run(STORM_S), _cause_outages(cluster, nemesis))

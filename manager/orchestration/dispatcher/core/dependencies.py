@@ -71,7 +71,7 @@ class Dependencies:
                     copies.append(ExpectedCopy(name=name, id=reported.id))
         for path in list_read_paths(spec):
             volume = self.view.named(Volume, path)
-            expected = volume and expect_copy(volume, node_id, spec.task.engine)
+            expected = None if volume is None else expect_copy(volume, node_id, spec.task.engine)
             if expected and expected.id and expected not in copies:
                 copies.append(expected)
         return tuple(copies)
