@@ -15,6 +15,7 @@ from skep.domain.rows.backups import (
     BackupSeries,
     RepositoryLocation,
     SavedDump,
+    SavedMount,
 )
 from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
 from skep.errors import CallError
@@ -47,6 +48,7 @@ class Captured(NamedTuple):
     is_possibly_inconsistent: bool = False
     dumps: tuple[SavedDump, ...] = ()
     anomaly: str = ""
+    mounts: tuple[SavedMount, ...] = ()
 
 
 class _Postponed(Exception):
@@ -140,6 +142,7 @@ class BackupAttempt:
         context, copy = self._context, self._volume.find_copy()
         if copy is None:
             raise BackupFailed("no service uses the volume anymore")
+        copy = copy._replace(absent_services=self._job.state.absent_services)
         try:
             node_id, job = sources.plan_job(
                 context.view, copy, context.store.wall_ns, context.backend.is_connected
@@ -155,7 +158,7 @@ class BackupAttempt:
     async def _save_volume(self, location: RepositoryLocation) -> Captured:
         context = self._context
         copy, node_id, job, planned = self._plan()
-        anomaly = sources.find_layout(context.view, copy).problem
+        layout = sources.find_layout(context.view, copy)
         await self._volume.quiesce(copy, node_id)
         if (latest := catalog.find_latest_good(context.view, self._series_id)) is not None:
             parent = latest.snapshot_id if latest.repository == location else ""
@@ -164,8 +167,8 @@ class BackupAttempt:
         # The dumps come first, so that the files which a database refers to are saved too.
         dumps = tuple([await self._save_dump(location, copy, dump) for dump in planned])
         if dumps and (reason := diverged_reason(context.view, copy.volume, node_id)):
-            snapshot, anomaly = self._reuse_files(location, dumps, reason), _EARLIER_FILES
-            return Captured(snapshot, BackupKind.MIXED, taken_at_ns, True, dumps, anomaly)
+            snapshot, kind = self._reuse_files(location, dumps, reason), BackupKind.MIXED
+            return Captured(snapshot, kind, taken_at_ns, True, dumps, _EARLIER_FILES, layout.mounts)
         had_writer = sources.has_writer(context.view, copy, taken_at_ns, planned)
         save = context.backend.save_volume(location, node_id, job)
         snapshot = await self._volume.read(copy, node_id, save)
@@ -175,7 +178,8 @@ class BackupAttempt:
         if copy.spec.stop:
             await self._hand_over()
         kind = BackupKind.MIXED if dumps else BackupKind.FILES
-        return Captured(snapshot, kind, taken_at_ns, had_writer, dumps, anomaly)
+        anomaly = layout.problem
+        return Captured(snapshot, kind, taken_at_ns, had_writer, dumps, anomaly, layout.mounts)
 
     async def _save_dump(
         self, location: RepositoryLocation, copy: VolumeCopy, dump: PlannedDump
@@ -244,6 +248,7 @@ class BackupAttempt:
                 taken_at_ns=captured.taken_at_ns,
                 size_bytes=size_bytes + sum(dump.size_bytes for dump in dumps),
                 dumps=tuple(dumps),
+                mounts=captured.mounts,
                 anomaly=captured.anomaly[: runs.ERROR_LIMIT],
                 copy_id=captured.snapshot.copy_id,
                 is_possibly_inconsistent=captured.is_possibly_inconsistent,

@@ -20,6 +20,11 @@ CLUSTER_FILE = "cluster.skep"
 CLUSTER_SERIES = "cluster"
 """The ID of the series that saves the cluster's database and built-in images."""
 
+BackupPart = str | frozenset[str]
+"""The path that a dump stands for or, for files, the paths that they omit. Only equal parts of two
+backups have comparable sizes.
+"""
+
 
 class BackupSettings(Object, frozen=True, kw_only=True):
     """The singleton row with cluster-wide settings. It is created on first use."""
@@ -109,6 +114,14 @@ class SavedDump(Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
+class SavedMount(Struct, frozen=True, kw_only=True):
+    """A mount whose content a backup has as files."""
+
+    service: str
+    path: str
+    """The subpath of the mount, or "" for the volume's root."""
+
+
 class RepositoryLocation(Struct, frozen=True, kw_only=True):
     """The location of a restic repository."""
 
@@ -170,6 +183,8 @@ class BackupRun(Struct, frozen=True, kw_only=True):
     """The operation that takes over the stopped service from this one."""
     awake_service: str = ""
     """A service that scales to zero, but needs a task for this run's commands."""
+    absent_services: tuple[str, ...] = ()
+    """The services that got no task in time, so that their files are saved in place of a dump."""
     backup_id: str = ""
     """The new backup, once it has been verified."""
 
@@ -269,6 +284,8 @@ class Backup(Object, frozen=True, kw_only=True):
     """The pinned backup that may have the missing data."""
     dumps: tuple[SavedDump, ...] = ()
     """The dumps of a mixed backup. The dump of the series' service comes last."""
+    mounts: tuple[SavedMount, ...] = ()
+    """The mounts that have files of their own, which no dump would contain."""
     image_snapshot_ids: tuple[str, ...] = ()
     """For the cluster, the snapshots of the built-in images, which its backups share."""
     unavailable_reason: str = ""
@@ -279,6 +296,15 @@ class Backup(Object, frozen=True, kw_only=True):
         """All snapshots that belong to the backup."""
         dumps = (dump.snapshot_id for dump in self.dumps)
         return self.snapshot_id, *dumps, *self.image_snapshot_ids
+
+    @property
+    def part_sizes(self) -> dict[BackupPart, int]:
+        """The size in bytes of each dump, and of the files."""
+        if self.kind is BackupKind.DUMP:
+            return {"": self.size_bytes}
+        sizes: dict[BackupPart, int] = {dump.path: dump.size_bytes for dump in self.dumps}
+        omitted = frozenset(dump.path for dump in self.dumps)
+        return {**sizes, omitted: self.size_bytes - sum(sizes.values())}
 
 
 class BackupHealth(Struct, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from skep.domain.rows.objects import Volume
 from skep.domain.rows.restores import Restore
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core.retention import select_retained
+from skep.manager.operations.backups.core.retention import find_baselines, select_retained
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.volumes.divergence import diverged_reason
@@ -67,6 +67,7 @@ def expire(tx: Transaction, series_id: str) -> None:
     if not good:
         return
     retained = select_retained(good, policy.keep, policy.timezone) | list_in_use(tx)
+    retained.update(row.id for row in find_baselines(good).values())
     # Most files of a damaged backup may be readable, so it expires when a good one would.
     retained |= select_retained(backups, policy.keep, policy.timezone)
     # A recovered cluster knows only the backups in the catalog that was saved with its database.

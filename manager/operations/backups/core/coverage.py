@@ -52,6 +52,8 @@ class VolumeCopy(NamedTuple):
     """The policy with all defaults applied. It has no schedule if the copy is excluded."""
     exclusion: str
     """Why the copy is backed up only if it is requested by name, or ""."""
+    absent_services: tuple[str, ...] = ()
+    """See `BackupRun.absent_services`."""
 
 
 def resolve_policy(own: BackupPolicy, cluster: BackupPolicy | None) -> BackupPolicy:
@@ -239,6 +241,8 @@ class Coverage:
 
 def is_scaled_down(view: View, service: Service, slots: Sequence[Slot]) -> bool:
     """Return whether a service is not meant to have a task in any of these slots."""
+    if service.is_stopped or service.is_removing:
+        return True
     if service.spec.mode is not ServiceMode.REPLICATED:
         return False
     if service.is_sleeping:

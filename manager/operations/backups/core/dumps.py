@@ -11,9 +11,13 @@ import posixpath
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from skep.domain.rows.backups import SavedMount
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import named_targets, normalize_path, writable_storage_of
+
+MOUNTS_LIMIT = 32
+"""Maximum number of mounts that a backup records."""
 
 
 class VolumeUser(NamedTuple):
@@ -35,6 +39,8 @@ class Layout(NamedTuple):
     kept_paths: tuple[str, ...] = ()
     problem: str = ""
     """Why a dump is not used, and how to fix that."""
+    mounts: tuple[SavedMount, ...] = ()
+    """See `Backup.mounts`."""
 
     @property
     def is_dump_only(self) -> bool:
@@ -75,17 +81,35 @@ def describe_ambiguity(mounts: Sequence[Mount]) -> str:
     )
 
 
+def describe_fallback(service: str, reason: str) -> str:
+    """Return the warning for a dump that is not used."""
+    return f"files are saved instead of the dump of {service}, because {reason}"
+
+
 def find_other_writer(users: Iterable[VolumeUser], service: str, path: str) -> str:
     """Return the name of another service that stores files at exactly this path, or ""."""
     names = (
         user.spec.name
         for user in users
-        if user.spec.name != service and not (user.spec.backup and user.spec.backup.is_disabled)
+        if user.spec.name != service
         for mount in user.mounts
-        # An implied mount is part of an ancestor's mount, like a directory of a merged volume.
-        if get_path(mount) == path and not (mount.is_read_only or _is_implied(mount))
+        if get_path(mount) == path and _stores_files(user, mount)
     )
     return min(names, default="")
+
+
+def _stores_files(user: VolumeUser, mount: Mount) -> bool:
+    is_disabled = user.spec.backup is not None and user.spec.backup.is_disabled
+    # An implied mount is part of an ancestor's mount, like a directory of a merged volume.
+    return not (is_disabled or mount.is_read_only or _is_implied(mount))
+
+
+def is_abandoned(saved: SavedMount, users: Iterable[VolumeUser], dumped: Collection[str]) -> bool:
+    """Return whether a mount no longer exists, and its files are now in a path in `dumped`."""
+    mounts = {(user.spec.name, get_path(mount)) for user in users for mount in user.mounts}
+    paths = {*dumped, *(path for _, path in mounts)}
+    nearest = saved.path if saved.path in paths else _climb(saved.path, paths.__contains__)[-1]
+    return nearest in dumped and (saved.service, saved.path) not in mounts
 
 
 def divide(users: Sequence[VolumeUser]) -> Layout:
@@ -101,11 +125,11 @@ def divide(users: Sequence[VolumeUser]) -> Layout:
             problem = describe_ambiguity(user.dump_mounts)
         elif other := find_other_writer(users, name, get_path(own[0])):
             problem = (
-                f"{other} writes to the same directory; mount it read-only there, or set "
-                f"'x-backup: false' on {other} if it stores no other files in it"
+                f"{other} writes to the same directory; if it stores no files there, mount it "
+                f"read-only, or set 'x-backup: false' on {other}"
             )
         if problem:
-            problems.append(f"files are saved instead of the dump of {name}, because {problem}")
+            problems.append(describe_fallback(name, problem))
         else:
             dumps[name] = get_path(own[0])
     mounted = {get_path(mount) for user in users for mount in user.mounts}
@@ -115,7 +139,16 @@ def divide(users: Sequence[VolumeUser]) -> Layout:
         if chain[-1] in dumps.values():
             kept.update(chain[:-1])
             emptied.update(chain[1:])
-    return Layout(dumps, _sort(emptied), _sort(kept), "; ".join(problems))
+    saved = {
+        (user.spec.name, get_path(mount))
+        for user in users
+        for mount in user.mounts
+        if (_stores_files(user, mount) or get_path(mount) in kept)
+        and get_path(mount) not in dumps.values()
+        and list_dump_mounts(user.spec) != [mount]
+    }
+    mounts = (SavedMount(service=name, path=path) for name, path in sorted(saved)[:MOUNTS_LIMIT])
+    return Layout(dumps, _sort(emptied), _sort(kept), "; ".join(problems), tuple(mounts))
 
 
 def _climb(path: str, is_end: Callable[[str], bool]) -> list[str]:

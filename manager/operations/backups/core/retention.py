@@ -7,8 +7,20 @@ from datetime import datetime
 from zoneinfo import ZoneInfo
 
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.backups import Backup
+from skep.domain.rows.backups import Backup, BackupPart
 from skep.domain.spec.backups import Retention
+
+BASELINES_LIMIT = 10
+"""Maximum number of baselines in a series, which bounds a volume whose mounts keep changing."""
+
+
+def find_baselines(backups: Iterable[Backup]) -> dict[BackupPart, Backup]:
+    """Return the latest backup that has each part, with which the next such backup is compared."""
+    baselines: dict[BackupPart, Backup] = {}
+    for backup in sorted(backups, key=lambda backup: backup.taken_at_ns, reverse=True):
+        if len({row.id for row in baselines.values()}) < BASELINES_LIMIT:
+            baselines = dict.fromkeys(backup.part_sizes, backup) | baselines
+    return baselines
 
 
 def select_retained(backups: Iterable[Backup], keep: Retention, timezone: str) -> set[str]:

@@ -45,6 +45,14 @@ class NotReady(BackupFailed):
         self.wait = OperationWait(reason=reason, subject=subject, detail=message)
 
 
+class NoDumpTask(NotReady):
+    """A service has no running task for its dump command."""
+
+    def __init__(self, service: str) -> None:
+        message = f"{service} has no running task for the dump command"
+        super().__init__(message, WaitReason.TASK_HEALTH, service)
+
+
 class RunningTask(NamedTuple):
     """A running task that mounts a copy, and the revision that defines its commands."""
 
@@ -77,7 +85,8 @@ def find_running(view: View, copy: VolumeCopy) -> dict[str, RunningTask]:
 def find_layout(view: View, copy: VolumeCopy) -> dumps.Layout:
     """Return how a copy would be saved now, given the mounts that its tasks have.
 
-    The files of a service that is meant to have no task are saved in place of its dump.
+    The files of a service that is meant to have no task, or is absent, are saved in place of its
+    dump.
     """
     running, stack = find_running(view, copy), stack_name(view, copy.service)
     dumping: dict[str, Task | None] = {name: entry.task for name, entry in running.items()}
@@ -87,12 +96,15 @@ def find_layout(view: View, copy: VolumeCopy) -> dumps.Layout:
             continue
         is_main = service.id == copy.service.id
         is_idle = is_scaled_down(view, service, copy.slots) or (service.is_sleeping and not is_main)
+        is_idle |= service.name in copy.absent_services
         if not is_idle or (is_main and copy.exclusion):
             dumping.setdefault(service.name, None)
     is_files_only = copy.spec.stop or copy.spec.is_disabled
-    return dumps.divide(
-        list_users(view, copy.volume, copy.node_id, {} if is_files_only else dumping)
-    )
+    users = list_users(view, copy.volume, copy.node_id, {} if is_files_only else dumping)
+    layout = dumps.divide(users)
+    absent = (name for name in copy.absent_services if name not in running)
+    problems = (dumps.describe_fallback(name, "it has no running task") for name in absent)
+    return layout._replace(problem="; ".join(filter(None, (layout.problem, *problems))))
 
 
 class PlannedDump(NamedTuple):
@@ -113,8 +125,7 @@ def plan_dumps(view: View, copy: VolumeCopy, job: BackupJob) -> list[PlannedDump
     job = replace(job, emptied_paths=(), kept_paths=())
     for name, path in find_layout(view, copy).dumps.items():
         if (task := running.get(name)) is None or task.revision.spec.backup is None:
-            message = f"{name} has no running task for the dump command"
-            raise NotReady(message, WaitReason.TASK_HEALTH, name)
+            raise NoDumpTask(name)
         dump = replace(
             job,
             action=BackupAction.SAVE_DUMP,

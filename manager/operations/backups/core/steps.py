@@ -25,7 +25,7 @@ from skep.manager.operations.backups.core import catalog, queue, runs, sources
 from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.series import find_copy
-from skep.manager.operations.backups.core.sources import NotReady
+from skep.manager.operations.backups.core.sources import NoDumpTask, NotReady
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
@@ -79,6 +79,7 @@ def _dequeue(step: Step[BackupRun], series: BackupSeries) -> None:
     node_id, is_connected = step.leader.node_id, step.leader.is_connected
     try:
         if copy is not None:
+            copy = copy._replace(absent_services=step.state.absent_services)
             node_id, _ = sources.plan_job(tx, copy, tx.now_ns, is_connected)
         store_id = runs.select_store(tx, series, node_id)
         if store_id is not None and not is_connected(store_id):
@@ -88,7 +89,10 @@ def _dequeue(step: Step[BackupRun], series: BackupSeries) -> None:
     except (BackupFailed, CallError) as problem:
         store_id = None if series.repository is None else series.repository.node_id
         wanted = list_claims(tx, copy, (store_id,))
-        if error := wait_until_ready(step, copy, wanted, problem):
+        error = wait_until_ready(step, copy, wanted, problem)
+        if error and copy is not None and _give_up_dump(step, copy, problem):
+            _dequeue(step, series)
+        elif error:
             fail(step, error)
         return
     if start(step, copy, list_claims(tx, copy, (node_id, store_id)), node_id):
@@ -96,6 +100,16 @@ def _dequeue(step: Step[BackupRun], series: BackupSeries) -> None:
         batch_at_ns = tx.now_ns if previous is None else previous.batch_started_at_ns
         step.update(store_id=store_id, batch_started_at_ns=batch_at_ns)
         runs.apply_retention(tx, series.id)
+
+
+def _give_up_dump(step: Step[BackupRun], copy: VolumeCopy, problem: Exception) -> bool:
+    """Do without a dump that has no task, if it holds up other data. Return whether it does."""
+    if not isinstance(problem, NoDumpTask) or problem.wait.subject in copy.absent_services:
+        return False
+    if sources.find_layout(step.tx, copy).is_dump_only:
+        return False
+    step.update(absent_services=(*copy.absent_services, problem.wait.subject))
+    return True
 
 
 def list_claims(

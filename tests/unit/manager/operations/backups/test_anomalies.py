@@ -6,7 +6,7 @@ from unittest import mock
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import RemoveRequest
-from skep.domain.rows.backups import BackupSeries
+from skep.domain.rows.backups import BackupKind, BackupSeries
 from skep.domain.rows.copies import CopyState, RecordedCopy
 from skep.domain.rows.objects import LostVolume
 from skep.explain.backup_status import describe_backup, describe_series
@@ -94,6 +94,80 @@ async def test_large_files_do_not_hide_a_shrunken_dump(leader: Leader) -> None:
     for leader.backend.dump_bytes["dump db"] in (10_000, 2000):
         await save(leader, 1_000_000)
     assert "the dump of pg shrank" in leader.health.anomaly
+
+
+async def save_while_stopped(leader: Leader, *sizes: int) -> None:
+    row, _, task = database(DUMP, mount=part("pg"))
+    await leader.put(replace(row, spec=replace(row.spec, replicas=0)), remove=(task,))
+    await save(leader, *sizes)
+    await leader.put(row, task)
+
+
+@with_leader
+async def test_dump_is_compared_with_the_previous_dump_across_files(leader: Leader) -> None:
+    await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
+    leader.backend.dump_bytes["dump db"] = 10_000
+    await save(leader, 50_000)
+    (good,) = leader.backups
+    await save_while_stopped(leader, *[1_000_000] * 3)
+    leader.backend.dump_bytes["dump db"] = 2000
+    await save(leader, *[50_000] * 3)
+    assert [row.id for row in leader.backups if row.pinned_until_ns] == [good.id]
+    assert "the dump of pg shrank" in leader.health.anomaly
+    assert good.id in leader.health.anomaly
+
+
+@with_leader
+async def test_files_are_compared_only_with_comparable_files(leader: Leader) -> None:
+    await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
+    leader.backend.dump_bytes["dump db"] = 10_000
+    await save(leader, 50_000)
+    await save_while_stopped(leader, 1_000_000)
+    await save(leader, 50_000)
+    assert get_status(leader) == "ok"
+    await save(leader, 50_000, 50_000)
+    files = leader.backups[0]
+    assert (files.kind, files.pinned_until_ns) == (BackupKind.FILES, 0)
+    await save_while_stopped(leader, 400_000)
+    assert files.id in leader.health.anomaly
+
+
+@with_leader
+async def test_files_that_include_a_database_must_not_be_smaller(leader: Leader) -> None:
+    await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
+    await save(leader, 50_000)
+    await save_while_stopped(leader, 20_000)
+    assert "the files shrank" in leader.health.anomaly
+
+
+@with_leader
+async def test_files_of_a_removed_service_do_not_vanish_behind_a_dump(leader: Leader) -> None:
+    row, revision, task = database(DUMP)
+    for rows, is_stopped in ((web(), False), (web(part("app/uploads")), False), (web(), True)):
+        await leader.put(row, revision, task, *rows, BOTH)
+        await leader.back_up()
+        await leader.put(volume(("db", 1, "n1")), remove=rows)
+        if is_stopped:
+            await leader.put(*database(DUMP, "other", mount=part("other")), remove=(task,))
+            both = volume(("db", 1, "n1"), ("other", 1, "n1"))
+            await leader.put(replace(row, is_stopped=True), both)
+            await leader.back_up()
+            await leader.put(row, task)
+        good = leader.backups[-1]
+        await leader.back_up(3)
+        assert "omits any files that web has left" in leader.health.anomaly
+        assert f"{good.id}, is pinned" in leader.health.anomaly
+        await leader.put(remove=(good,))
+        assert get_status(leader) == "ok"
+
+
+@with_leader
+async def test_new_dump_and_removed_neighbor_are_no_anomaly(leader: Leader) -> None:
+    await leader.put(*database(mount=part("pg")), *web(), BOTH)
+    await leader.back_up()
+    await leader.put(*database(DUMP, mount=part("pg")), volume(("db", 1, "n1")), remove=web())
+    await leader.back_up()
+    assert (leader.backups[-1].kind, get_status(leader)) == (BackupKind.MIXED, "ok")
 
 
 @with_leader

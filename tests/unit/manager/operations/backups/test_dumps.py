@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.rows.backups import BackupKind
+from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import AnonymousMount, Object
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.storage import Mount, ProjectMount
 from tests.support.documented_dumps import list_commands, read_commands
@@ -119,10 +123,33 @@ async def test_mounts_of_the_running_revision_decide(leader: Leader) -> None:
 @with_leader
 async def test_stopped_database_does_not_exclude_other_files(leader: Leader) -> None:
     row, _, task = database(DUMP, mount=part("pg"))
-    stopped = replace(row, spec=replace(row.spec, replicas=0))
-    await leader.put(stopped, *web(), BOTH, remove=(task,))
+    await leader.put(*web(), BOTH, remove=(task,))
+    for idle in (
+        replace(row, spec=replace(row.spec, replicas=0)),
+        replace(row, is_stopped=True),
+        replace(row, is_removing=True),
+    ):
+        await leader.put(idle)
+        await leader.back_up()
+        assert (list_saved(leader), leader.health.reason) == ([((), ())], "")
+
+
+@with_leader
+async def test_database_without_a_task_delays_other_files_only_briefly(leader: Leader) -> None:
+    row, revision, task = database(DUMP, mount=part("pg"))
+    held = replace(row, holds=(ServiceHold(operation_id="other", reason="it is held"),))
+    for service, state in ((row, TaskState.FAILED), (held, TaskState.PENDING)):
+        down = replace(task, status=replace(task.status, state=state))
+        await leader.put(remove=(task,))
+        await leader.put(service, revision, down, *web(), BOTH)
+        await leader.back_up()
+        assert not list_saved(leader)
+        await asyncio.sleep(150)
+        assert (list_saved(leader), leader.health.is_failed) == ([((), ())], False)
+        assert "dump of db, because it has no running task" in leader.health.anomaly
+    await leader.put(row, task)
     await leader.back_up()
-    assert list_saved(leader) == [((), ())]
+    assert (list_saved(leader), leader.health.reason) == (["dump db", (("pg",), ())], "")
 
 
 def test_all_pages_show_the_commands_that_are_tested_with_postgres() -> None:
