@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import shlex
 
 from skep.domain.rows.copies import LossCause, RecordedCopy
@@ -102,13 +103,25 @@ def list_diverged_steps(
         return [*lines, f"Put the data back, or recover it with '{recover}'."]
     if not is_stopped:
         lines += ["Stop the tasks:", stop]
+    start = ("Start the tasks in the new directory:", accept)
+    return [*lines, *_advise_copying(copy, node_name), *start]
+
+
+def _advise_copying(copy: RecordedCopy, node_name: str) -> list[str]:
+    if copy.is_live_empty:
+        return [
+            f"There are no files in {copy.live_directory}, so do not copy from it.",
+            "If its disk is not mounted, mount it, and ask for these steps again.",
+        ]
+    # The user may have moved the live files since the node's report, and may repeat the command.
+    # The leading dot keeps the directory from being taken for a volume.
+    template = posixpath.join(posixpath.dirname(copy.directory), ".replaced-XXXXXX")
+    backup = f'--backup --backup-dir="$(mktemp -d {shlex.quote(template)})"'
     paths = shlex.join((f"{copy.live_directory}/", f"{copy.directory}/"))
     return [
-        *lines,
-        f"Copy the live files as root on {node_name}. Without this, the latest writes are lost:",
-        f"    rsync -aHAX --checksum --delete --numeric-ids {paths}",
-        "Start the tasks in the new directory:",
-        accept,
+        f"Copy the live files as root on {node_name}, unless you have already moved them. Without",
+        "them, the latest writes are lost. The files that this replaces are kept in --backup-dir:",
+        f"    rsync -aHAX --checksum --delete --numeric-ids {backup} {paths}",
     ]
 
 

@@ -111,11 +111,11 @@ def move_data_root(cluster: Cluster, _: Random) -> None:
     cluster.skep("backup", "run", cluster.find_volume(LOCAL), codes=[REFUSED])
     cluster.check()
     assert set(cluster.client.servers()) == servers, "a database was restarted"
-    for program, *words in (shlex.split(line) for lines in steps for line in lines):
-        if program == "skep":
-            cluster.skep(*words)
+    for line in (line for lines in steps for line in lines):
+        if line.startswith("skep "):
+            cluster.skep(*shlex.split(line)[1:])
         else:
-            cluster.shell(machine, program, *words)
+            cluster.shell(machine, "sh", "-c", line)
 
 
 def _find_data_root(cluster: Cluster, machine: Machine) -> str:

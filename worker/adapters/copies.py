@@ -70,7 +70,8 @@ class DiskCopies:
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
         """See `CopyStore.inspect`."""
-        return (await self._inspect_all([FoundCopy(name=name, directory=directory)]))[name]
+        listed = [FoundCopy(name=name, directory=directory)]
+        return (await self._inspect_all(listed, is_deep=True))[name]
 
     async def mark(self, found: FoundCopy, marker: Marker) -> None:
         """See `CopyStore.mark`."""
@@ -99,7 +100,9 @@ class DiskCopies:
         name = marker_name(found.name) if is_process else MARKER
         return Path(found.directory).with_name(name)
 
-    async def _inspect_all(self, listed: Sequence[FoundCopy]) -> dict[str, FoundCopy]:
+    async def _inspect_all(
+        self, listed: Sequence[FoundCopy], *, is_deep: bool = False
+    ) -> dict[str, FoundCopy]:
         """Inspect directories in one thread. If it hangs, use a thread for each of the rest."""
         results = {found.name: found for found in listed if found.is_external}
 
@@ -109,8 +112,10 @@ class DiskCopies:
                     continue
                 self._blocked.add(found.directory)
                 with contextlib.suppress(OSError, ValueError):
-                    marker_path = self._locate_marker(found)
-                    results[found.name] = markers.inspect_directory(found, marker_path)
+                    result = markers.inspect_directory(found, self._locate_marker(found))
+                    if is_deep:
+                        result = replace(result, is_empty=not markers.has_files(found.directory))
+                    results[found.name] = result
                 self._blocked.discard(found.directory)
 
         if len(results) < len(listed):

@@ -57,6 +57,8 @@ class Inventory:
         self._running = running
         self._on_change = on_change
         self._found: dict[str, FoundCopy] = {}
+        self._emptied: set[str] = set()
+        """The copies whose latest writes were in another directory, which has no files now."""
         self._directory = f"copies/{engine}"
         for entry in env.disk.list(self._directory):
             try:
@@ -82,6 +84,7 @@ class Inventory:
                 # Nothing would tell this copy from a new volume with its name.
                 self.forget(name)
             await self._follow_move(name)
+            await self._inspect_live_directory(name)
             self._update(name)
         if is_complete and not self.is_complete:
             # Nothing can be said about an unreadable copy that the agent has never seen.
@@ -192,6 +195,16 @@ class Inventory:
             with contextlib.suppress(Retryable, OSError):
                 await self.write(name, bound)
 
+    async def _inspect_live_directory(self, name: str) -> None:
+        """Find out whether anything is left where a diverged copy was last written."""
+        copy = self._describe(name, self._found.get(name))
+        if copy is None or copy.live_directory in ("", copy.directory):
+            self._emptied.discard(name)
+        elif (await self.store.inspect(name, copy.live_directory)).is_empty:
+            self._emptied.add(name)
+        else:
+            self._emptied.discard(name)
+
     async def _remember(self, known: KnownCopy, *, is_required: bool) -> None:
         """Save a record. One that is not required is kept in memory if the disk is full."""
         if known != self.known.get(known.name):
@@ -208,7 +221,10 @@ class Inventory:
         known = self.known.get(name)
         if found is None or not found.is_unreadable:
             running = self._running() if known and known.writers else ()
-            return rules.describe(self.engine, found, known, running)
+            copy = rules.describe(self.engine, found, known, running)
+            if copy and copy.live_directory and name in self._emptied:
+                return replace(copy, is_live_empty=True)
+            return copy
         if name in self.copies or known is None:
             return self.copies.get(name)
         return LocalCopy(name=name, engine=self.engine, id=known.marker.id)

@@ -51,6 +51,8 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
     """Where the latest writes are, if the files in `directory` are stale. It is the same path if
     that was mounted over or replaced under a task.
     """
+    is_live_empty: bool = False
+    """Whether `live_directory` is another path, which is missing or has no files at any depth."""
     last_writer: CopyWriter | None = None
     backup_ids: tuple[str, ...] = ()
     """The latest backups that were taken from the copy's current files, or restored into them,
@@ -118,6 +120,8 @@ class RecordedCopy(Struct, frozen=True, kw_only=True):
     """For a diverged copy, `LocalCopy.directory`."""
     live_directory: str = ""
     """For a diverged copy, `LocalCopy.live_directory`."""
+    is_live_empty: bool = False
+    """For a diverged copy, `LocalCopy.is_live_empty`."""
     decision: CopyDecision = CopyDecision.NONE
 
     @property

@@ -35,7 +35,11 @@ class SimCopyStore:
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
         files = self._volumes.find_at(name, self._engine, directory)
-        return FoundCopy(name=name) if files is None else self._describe(files, directory)
+        return (
+            self._describe(files, directory)
+            if files is not None
+            else FoundCopy(name=name, is_empty=True)
+        )
 
     async def mark(self, found: FoundCopy, marker: Marker) -> None:
         files = self._volumes.find_at(found.name, self._engine, found.directory)

@@ -81,6 +81,23 @@ def inspect_directory(found: FoundCopy, marker_path: Path | None) -> FoundCopy:
     )
 
 
+def has_files(directory: str) -> bool:
+    """Return whether a directory may contain anything but directories, at any depth."""
+    pending = [directory]
+    while pending:
+        try:
+            with os.scandir(pending.pop()) as entries:
+                for entry in entries:
+                    if not entry.is_dir(follow_symlinks=False):
+                        return True
+                    pending.append(entry.path)
+        except FileNotFoundError:
+            continue
+        except OSError:
+            return True
+    return False
+
+
 def write_marker(path: Path, previous: Marker | None, marker: Marker) -> None:
     """Replace a marker durably. Raises Retryable if another agent has changed it."""
     with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b", 0) as file:

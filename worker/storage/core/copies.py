@@ -106,7 +106,10 @@ class CopyStore(Protocol):
         """
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
-        """Inspect a volume's current or former directory, even if the engine is not running."""
+        """Inspect a volume's current or former directory, even if the engine is not running.
+
+        The result `is_empty` if the directory is missing, or contains only directories.
+        """
 
     async def mark(self, found: FoundCopy, marker: Marker) -> None:
         """Store a marker durably. Raises Retryable if it is no longer `found.marker`."""

@@ -263,8 +263,9 @@ def _describe(view: View, node: Node, disk: Disk, volume: Volume) -> RecordedCop
         directories = {"directory": found.directory, "live_directory": found.live_directory}
         new = replace(new, state=CopyState.DIVERGED, **directories)
         # A decision applies only to the directories for which it was made.
-        is_same = record is not None and replace(new, decision=record.decision) == record
-        return record if is_same else new
+        if record and replace(record, decision=new.decision, is_live_empty=False) == new:
+            new = record
+        return replace(new, is_live_empty=found.is_live_empty)
     if volume.lock is not None:
         # An operation may be writing these files.
         return record

@@ -87,7 +87,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "LocalCopy": {
         MATCHED: "name engine backup_ids",
         BOUNDED: "id foreign_user directory live_directory",
-        SCALAR: "is_empty is_remote is_adopted",
+        SCALAR: "is_empty is_live_empty is_remote is_adopted",
         NESTED: "last_writer",
     },
     "CopyWriter": {MATCHED: "service_id revision", BOUNDED: "service_name image"},
