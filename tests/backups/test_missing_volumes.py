@@ -153,6 +153,15 @@ def test_a_bind_mount_returns_by_itself_or_starts_empty(cluster: Cluster) -> Non
     assert stack.execute("ls", "/data") == ""
     assert stack.node.path("/srv/away/file").exists()
 
+    stack.stop()
+    stack.shell("rmdir /srv/bound")
+    stack.wait_for_finding("is missing")
+    warning = re.findall(".*has disappeared.*", stack.project.run("deploy", "--detach").stdout)[0]
+    stack.shell("mkdir /srv/bound")
+    stack.project.skep(*suggestion(warning), "-y")
+    stack.start()
+    assert stack.execute("ls", "/data") == ""
+
 
 def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:
     stack = deploy(cluster, "moved", DATABASE)

@@ -18,7 +18,7 @@ from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.storage.adapters import markers
 from skep.worker.storage.adapters.directories import MARKER, marker_name
-from skep.worker.storage.core.copies import VOLATILE_PREFIX, FoundCopy, Marker
+from skep.worker.storage.core.copies import FoundCopy, Marker, is_volatile
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ class DiskCopies:
             return []
 
     def _describe_parent(self, path: str) -> str:
-        return self._boot_id if path.startswith(VOLATILE_PREFIX) else ""
+        return self._boot_id if is_volatile(path) else ""
 
     def _locate_marker(self, found: FoundCopy) -> Path | None:
         if found.name.startswith("/"):

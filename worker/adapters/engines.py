@@ -19,7 +19,7 @@ from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
-from skep.worker.engine.process.adapters.proc import read_boot_id
+from skep.worker.engine.process.adapters.proc import read_startup_id
 from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.adapters.storage import Storage
@@ -89,7 +89,7 @@ class Engines:
         )
 
     def _create_copy_stores(self, env: Env) -> dict[str, CopyStore]:
-        boot_id, directory = read_boot_id(), Path(self.storage.places.own, VOLUMES)
+        boot_id, directory = read_startup_id(), Path(self.storage.places.own, VOLUMES)
         stores: dict[str, CopyStore] = {PROCESS: DiskCopies(env, directory, boot_id)}
         if self.docker is not None:
             stores[self.docker.name] = DiskCopies(env, self.docker.volumes, boot_id)
@@ -123,7 +123,7 @@ def _containers_directory(settings: EngineSettings) -> Path:
 
 
 def _create_host_paths(env: Env, settings: EngineSettings) -> HostPaths:
-    return HostPaths(env, Path(settings.tasks).parent / "host-paths", read_boot_id())
+    return HostPaths(env, Path(settings.tasks).parent / "host-paths", read_startup_id())
 
 
 def _create_docker_engine(

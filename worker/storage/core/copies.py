@@ -19,8 +19,6 @@ from skep.domain.rows.positions import HeldTask
 from skep.domain.spec.storage import Mount
 
 BACKUP_IDS_LIMIT = 16
-VOLATILE_PREFIX = "/tmp/"
-"""A reboot is expected to empty the paths with this prefix."""
 
 
 class ReplacedFiles(Struct, frozen=True, kw_only=True):
@@ -217,5 +215,10 @@ def describe_name(name: str) -> str:
     return f"bind mount {name}" if name.startswith("/") else f"volume {name}"
 
 
+def is_volatile(path: str) -> bool:
+    """Return whether a reboot is expected to delete or recreate a normalized host path."""
+    return f"{path}/".startswith("/tmp/")
+
+
 def _was_cleared_by_reboot(found: FoundCopy, marker: Marker) -> bool:
-    return found.name.startswith(VOLATILE_PREFIX) and marker.parent != found.parent
+    return is_volatile(found.name) and marker.parent != found.parent

@@ -100,10 +100,7 @@ def decide(facts: PathFacts) -> PathDecision:
     vanished = facts.where(HostPathState.VANISHED) & (required or facts.home or facts.eligible)
     has_alternative = facts.where(HostPathState.CONTENT) and not (facts.is_per_node or facts.home)
     if vanished and (required or not has_alternative):
-        return PathDecision(
-            problem=f"{path} has disappeared from {facts.names(vanished)}; mount or restore it, "
-            "or create the directory there to start without its data"
-        )
+        return _vanished(facts, facts.names(vanished))
     if facts.home:
         return _use_in_place(facts)
     if facts.is_per_node and facts.can_create:
@@ -111,6 +108,17 @@ def decide(facts: PathFacts) -> PathDecision:
         note = f"{path} will be created as needed on {facts.names(missing)}" if missing else ""
         return PathDecision(may_create=True, note=note)
     return _check_required(facts) if required else _choose_nodes(facts)
+
+
+def _vanished(facts: PathFacts, nodes: str) -> PathDecision:
+    problem = (
+        f"{facts.use.path} has disappeared from {nodes}; mount or restore it, or, to start without "
+        "its data, create the directory there"
+    )
+    if facts.use.is_writable and facts.spec.mode.is_counted:
+        # A new directory is another copy, which needs a decision if the old one is on record.
+        problem += f" and, if the tasks wait, run 'skep service recover {facts.spec.name} --empty'"
+    return PathDecision(problem=problem)
 
 
 def _use_in_place(facts: PathFacts) -> PathDecision:

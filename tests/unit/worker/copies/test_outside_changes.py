@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,8 @@ import pytest
 from skep.domain.base import NodeId
 from skep.domain.rows.copies import LocalCopy, RecordedCopy
 from skep.explain import copies as explain
+from skep.worker.engine.process.adapters import proc
+from skep.worker.storage.adapters import markers
 from tests.unit.worker.copies.test_identity import TASK, Node, node, run
 
 __all__ = ["node"]
@@ -60,3 +64,21 @@ def test_the_remedy_for_a_moved_data_root_cannot_destroy_data(
         assert kept == {"live\n", "new\n"}
 
     run(check)
+
+
+def test_a_reboot_may_replace_tmp_itself(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def check() -> None:
+        copy_id = await node.claim("/tmp")
+        monkeypatch.setattr(markers, "read_fingerprint", lambda _: "a new tmpfs")
+        assert (await node.look("/tmp")).id == ""
+        node.restart("second")
+        assert (await node.look("/tmp")).id == copy_id
+
+    run(check)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
+def test_a_node_in_a_container_reboots_without_its_kernel() -> None:
+    script = f"import {proc.__name__} as proc; print(proc.read_startup_id(), end='')"
+    command = ("unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", script)
+    assert subprocess.check_output(command, text=True) != proc.read_startup_id()

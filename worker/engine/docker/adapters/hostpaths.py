@@ -25,6 +25,7 @@ from skep.domain.storage import is_system_path, normalize_path
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.runtime.fileidentity import read_identity
+from skep.worker.storage.core.copies import is_volatile
 
 T = TypeVar("T")
 
@@ -35,6 +36,7 @@ PREPARE_DEADLINE_S = 30.0
 THREADS_LIMIT = 2 * PATHS_LIMIT
 _DIRECTORY_MODE = 0o755
 _MOUNT_POINT = "mount point"
+_ANY_BOOT = "any boot "
 
 
 class HostPaths:
@@ -122,7 +124,7 @@ class HostPaths:
                 "create the directory to start without its data"
             )
         if state is HostPathState.MISSING:
-            if not may_create:
+            if not (may_create or self._was_cleared_by_reboot(mount, path)):
                 raise Rejected(f"bind source {path} does not exist on this node")
             try:
                 _create_directory(Path(path))
@@ -132,12 +134,17 @@ class HostPaths:
                 raise Rejected(f"cannot create bind source {path}: {error.strerror}") from None
         if not is_system_path(path):
             self._write_record(path, _MOUNT_POINT if os.path.ismount(path) else "")
+        if is_volatile(path) and not mount.is_read_only and os.path.isdir(path):
+            self._write_record(f"{_ANY_BOOT}{path}", "")
         # The engine would otherwise create the path whenever it starts the container.
         return replace(mount, creates_host_path=False)
 
+    def _was_cleared_by_reboot(self, mount: Mount, path: str) -> bool:
+        """Return whether a missing path is a directory that tasks wrote to in an earlier boot."""
+        return not mount.is_read_only and self._read_record(f"{_ANY_BOOT}{path}") is not None
+
     def _record_of(self, path: str) -> Path:
-        # A reboot is expected to empty /tmp.
-        key = f"{self._boot_id}{path}" if path.startswith("/tmp/") else path
+        key = f"{self._boot_id}{path}" if is_volatile(path) else path
         return self._records / hashlib.sha256(os.fsencode(key)).hexdigest()
 
     def _read_record(self, path: str) -> str | None:

@@ -42,6 +42,14 @@ def read_boot_id() -> str:
     return (PROC / "sys/kernel/random/boot_id").read_text().strip()
 
 
+def read_startup_id() -> str:
+    """Return an ID of the current boot that also changes if the node is a restarted container."""
+    with contextlib.suppress(PermissionError):  # /proc may hide the processes of other users.
+        if init := read_stat(1):
+            return f"{read_boot_id()} {init.start_ticks}"
+    return read_boot_id()
+
+
 def find_main(script: str, outputs: Collection[str]) -> MainProcess | None:
     """Scan for a task's main process when its `main` file is unreadable. Return None if not found.
 

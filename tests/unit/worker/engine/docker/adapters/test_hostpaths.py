@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import tempfile
 import threading
 from pathlib import Path
 from unittest import mock
@@ -22,18 +23,20 @@ from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.build import task
 
 
-def new_agent(directory: Path) -> HostPaths:
-    return HostPaths(real_env("w1", mock.Mock(), mock.Mock()), directory / "records", "boot")
+def new_agent(directory: Path, boot_id: str = "boot") -> HostPaths:
+    return HostPaths(real_env("w1", mock.Mock(), mock.Mock()), directory / "records", boot_id)
 
 
-def prepare(directory: Path, path: Path, *, may_create: bool = True) -> Mount:
+def prepare(
+    directory: Path, path: Path, *, may_create: bool = True, boot_id: str = "boot"
+) -> Mount:
     mount = Mount(kind=MountKind.BIND, source=str(path), target="/data", creates_host_path=True)
     service = spec("db", mounts=(mount,))
     row = HostPath(service="db", path=str(path), may_create=may_create)
 
     async def run() -> Mount:
         assignment = Assignment(task=task(), spec=service, host_paths=(row,))
-        return (await new_agent(directory).prepare(assignment, service.task.run)).mounts[0]
+        return (await new_agent(directory, boot_id).prepare(assignment, service.task.run)).mounts[0]
 
     return asyncio.run(run())
 
@@ -48,6 +51,15 @@ def test_path_is_created_only_once_and_never_by_the_engine(tmp_path: Path) -> No
     with pytest.raises(Rejected, match="has disappeared"):
         prepare(tmp_path, data)
     assert not data.parent.exists()
+
+
+def test_a_directory_in_tmp_is_created_again_after_a_reboot(tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        data = Path(directory)
+        prepare(tmp_path, data, may_create=False)
+        data.rmdir()
+        prepare(tmp_path, data, may_create=False, boot_id="next")
+        assert data.is_dir()
 
 
 def test_probe_reports_each_state(tmp_path: Path) -> None:
