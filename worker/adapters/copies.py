@@ -7,7 +7,7 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -16,9 +16,9 @@ from skep.domain.options.items import VOLUME_NAME
 from skep.domain.spec.storage import Mount
 from skep.errors import Retryable
 from skep.runtime.env import Env
-from skep.worker.storage.adapters import markers
+from skep.worker.storage.adapters import markers, places
 from skep.worker.storage.adapters.directories import MARKER, marker_name
-from skep.worker.storage.core.copies import FoundCopy, Marker, is_volatile
+from skep.worker.storage.core.copies import FoundCopy, KnownCopy, Marker, is_volatile
 
 T = TypeVar("T")
 
@@ -73,6 +73,12 @@ class DiskCopies:
         listed = [FoundCopy(name=name, directory=directory)]
         return (await self._inspect_all(listed, is_deep=True))[name]
 
+    async def is_deleted(self, known: KnownCopy) -> bool:
+        """See `CopyStore.is_deleted`."""
+        search = _in_thread(partial(places.is_deleted, known))
+        await asyncio.wait([search], timeout=READ_DEADLINE_S)
+        return search.done() and search.result()
+
     async def mark(self, found: FoundCopy, marker: Marker) -> None:
         """See `CopyStore.mark`."""
         path = self._locate_marker(found)
@@ -105,6 +111,7 @@ class DiskCopies:
     ) -> dict[str, FoundCopy]:
         """Inspect directories in one thread. If it hangs, use a thread for each of the rest."""
         results = {found.name: found for found in listed if found.is_external}
+        read_mounts = cache(places.MountTable)
 
         def inspect(batch: Sequence[FoundCopy]) -> None:
             for found in batch:
@@ -113,6 +120,7 @@ class DiskCopies:
                 self._blocked.add(found.directory)
                 with contextlib.suppress(OSError, ValueError):
                     result = markers.inspect_directory(found, self._locate_marker(found))
+                    result = replace(result, place=read_mounts().locate(found))
                     if is_deep:
                         result = replace(result, is_empty=not markers.has_files(found.directory))
                     results[found.name] = result

@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import logging
 from collections.abc import Callable, Collection
+from pathlib import PurePosixPath
 
 import msgspec
 
@@ -73,6 +74,8 @@ class Inventory:
         """Update `copies` for these names, or for all copies."""
         is_complete = is_complete or not self.is_complete
         names = {*names, *self.known} if is_complete else set(names)
+        # These sort before the paths inside them, and so are up to date in time.
+        names.update([outer for name in names for outer in self._list_enclosing(name)])
         scanned = await self.store.scan(names, is_complete=is_complete)
         for name in sorted({*names, *scanned, *(self.copies if is_complete else ())}):
             found, previous = scanned.get(name), self._found.pop(name, None)
@@ -84,6 +87,7 @@ class Inventory:
                 # Nothing would tell this copy from a new volume with its name.
                 self.forget(name)
             await self._follow_move(name)
+            await self._follow_replacement(name)
             await self._inspect_live_directory(name)
             self._update(name)
         if is_complete and not self.is_complete:
@@ -144,6 +148,7 @@ class Inventory:
             engine=self.engine,
             name=name,
             directory=found.directory,
+            place=found.place,
             marker=marker,
             is_marked=found.can_mark,
             generation=marker.generation,
@@ -157,6 +162,15 @@ class Inventory:
         known = self.known.get(name)
         if known is None or set(task_ids).isdisjoint(known.writers):
             return
+        # The tasks may have recreated these paths since the last scan.
+        if inner := [path for path in self.known if path.startswith(f"{name}/")]:
+            with contextlib.suppress(Retryable, OSError):
+                await self.scan(inner)
+        if known := self.known.get(name):
+            await self._remove_writers(known, task_ids)
+
+    async def _remove_writers(self, known: KnownCopy, task_ids: Collection[TaskId]) -> None:
+        name = known.name
         generation, marker = known.generation + 1, known.marker
         if known.is_marked:
             with contextlib.suppress(Retryable, OSError):
@@ -194,6 +208,24 @@ class Inventory:
         ):
             with contextlib.suppress(Retryable, OSError):
                 await self.write(name, bound)
+
+    async def _follow_replacement(self, name: str) -> None:
+        """Accept a directory that an application has recreated, and give up a deleted one."""
+        found, known = self._found.get(name), self.known.get(name)
+        if known is None or (found and found.is_unreadable) or self.identify(name) is not None:
+            return
+        outers = (self._found[at] for at in self._list_enclosing(name) if self.identify(at))
+        if found and found.fingerprint and any(rules.may_recreate(o, found, known) for o in outers):
+            with contextlib.suppress(Retryable, OSError):
+                await self.write(name, rules.bind(replace(known.marker, backup_ids=()), found))
+        elif known.writers and await self.store.is_deleted(known):
+            # Nothing is left that keeping the tasks running would protect.
+            await self._remove_writers(known, known.writers)
+
+    def _list_enclosing(self, name: str) -> list[str]:
+        """Return the bind mounts that contain a host path, and that tasks are writing to."""
+        paths = map(str, PurePosixPath(name).parents if name.startswith("/") else ())
+        return [path for path in paths if path in self.known and self.known[path].writers]
 
     async def _inspect_live_directory(self, name: str) -> None:
         """Find out whether anything is left where a diverged copy was last written."""

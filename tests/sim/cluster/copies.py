@@ -8,7 +8,7 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import Mount
 from skep.domain.storage import is_engine_generated
 from skep.errors import Retryable
-from skep.worker.storage.core.copies import FoundCopy, Marker
+from skep.worker.storage.core.copies import FoundCopy, KnownCopy, Marker
 from tests.sim.cluster.volumes import Directory, MachineVolumes
 
 
@@ -40,6 +40,9 @@ class SimCopyStore:
             if files is not None
             else FoundCopy(name=name, is_empty=True)
         )
+
+    async def is_deleted(self, known: KnownCopy) -> bool:
+        return False
 
     async def mark(self, found: FoundCopy, marker: Marker) -> None:
         files = self._volumes.find_at(found.name, self._engine, found.directory)

@@ -48,6 +48,14 @@ class Marker(Struct, frozen=True, kw_only=True):
     replaced: ReplacedFiles | None = None
 
 
+class Place(Struct, frozen=True, kw_only=True):
+    """Where a directory is among the node's file systems."""
+
+    mount_point: str = ""
+    """The quoted path of the mount that contains the directory, or "" if that is unknown."""
+    inode: int = 0
+
+
 class FoundCopy(Struct, frozen=True, kw_only=True):
     """What is on the disk under the name of a volume, or at a host path."""
 
@@ -59,6 +67,7 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
     """
     parent: str = ""
     """The fingerprint of the directory that holds the marker. For a volatile path, the boot ID."""
+    place: Place = Place()
     marker: Marker | None = None
     can_mark: bool = False
     """Whether the agent can store a marker next to the directory."""
@@ -80,6 +89,7 @@ class KnownCopy(Struct, frozen=True, kw_only=True):
     engine: str
     name: str
     directory: str
+    place: Place = Place()
     marker: Marker
     is_marked: bool
     """Whether the marker is also stored next to the directory."""
@@ -108,6 +118,9 @@ class CopyStore(Protocol):
 
         The result `is_empty` if the directory is missing, or contains only directories.
         """
+
+    async def is_deleted(self, known: KnownCopy) -> bool:
+        """Return True only if the directory that a task has mounted is certainly deleted."""
 
     async def mark(self, found: FoundCopy, marker: Marker) -> None:
         """Store a marker durably. Raises Retryable if it is no longer `found.marker`."""
@@ -146,6 +159,15 @@ def is_stale(found: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
         not found.can_mark and found.directory != known.directory
     )
     return is_moved and (bool(known.writers) or marker.generation < known.generation)
+
+
+def may_recreate(outer: FoundCopy, found: FoundCopy, known: KnownCopy) -> bool:
+    """Return whether a writer of `outer` can have put a host path inside it in place of `known`.
+
+    Tasks do not mount or unmount the node's disks.
+    """
+    mount_points = {outer.place.mount_point, found.place.mount_point, known.place.mount_point}
+    return len(mount_points) == 1 and all(mount_points)
 
 
 def bind(marker: Marker, found: FoundCopy) -> Marker:

@@ -2,26 +2,54 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, TaskId
 from skep.domain.rows.copies import LocalCopy, RecordedCopy
 from skep.explain import copies as explain
+from skep.worker.adapters import copies as stores
 from skep.worker.engine.process.adapters import proc
 from skep.worker.storage.adapters import markers
-from tests.unit.worker.copies.test_identity import TASK, Node, node, run
+from tests.unit.worker.copies.test_identity import TASK, Node, node, replace_directory, run
 
 __all__ = ["node"]
+
+BUILD = TaskId("t2")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
 
 
 def shell(script: str, directory: Path) -> None:
     subprocess.run(("sh", "-ec", script), cwd=directory, check=True)
+
+
+@contextlib.contextmanager
+def mounted(point: Path, *arguments: str | Path) -> Iterator[None]:
+    point.mkdir(parents=True, exist_ok=True)
+    subprocess.run(("mount", *arguments, point), check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(("umount", point), check=True)
+
+
+@contextlib.contextmanager
+def container(source: Path, target: Path) -> Iterator[None]:
+    """Run a process that has `source` mounted in a namespace of its own."""
+    target.mkdir()
+    script = f"mount --bind {source} {target}; echo ready; exec cat"
+    command = ("unshare", "--mount", "sh", "-ec", script)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"ready\n"
+        yield
 
 
 def list_copy_commands(copy: LocalCopy) -> list[str]:
@@ -77,8 +105,74 @@ def test_a_reboot_may_replace_tmp_itself(node: Node, monkeypatch: pytest.MonkeyP
     run(check)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
+@needs_root
 def test_a_node_in_a_container_reboots_without_its_kernel() -> None:
     script = f"import {proc.__name__} as proc; print(proc.read_startup_id(), end='')"
     command = ("unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", script)
     assert subprocess.check_output(command, text=True) != proc.read_startup_id()
+
+
+@needs_root
+@pytest.mark.parametrize("is_bind", [True, False])
+def test_a_task_is_kept_for_a_renamed_directory_but_not_a_deleted_one(
+    node: Node, tmp_path: Path, is_bind: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = str(node.data) if is_bind else "data"
+    monkeypatch.setattr(stores, "READ_DEADLINE_S", 30.0)
+
+    async def check() -> None:
+        await node.claim(name, TASK)
+        away = node.data.rename(tmp_path / "away")
+        assert (await node.look(name)).live_directory == str(node.data)
+        shutil.rmtree(away)
+        assert (await node.look(name)).name == "missing"
+        node.data.mkdir()
+        copy = await node.look(name)
+        assert (copy.id, copy.live_directory) == ("", "")
+
+    with container(node.data, tmp_path / "target"):
+        run(check)
+
+
+@pytest.mark.parametrize("has_exited", [True, False])
+def test_an_application_may_recreate_a_path_in_its_mount(node: Node, has_exited: bool) -> None:
+    async def check() -> None:
+        outer, inner = str(node.root), str(node.data)
+        await node.claim(outer, BUILD)
+        copy_id = await node.claim(inner, TASK)
+        replace_directory(node.data)
+        if has_exited:
+            await node.inventory.release(outer, (BUILD,))
+        copy = await node.look(inner)
+        assert (copy.id, copy.live_directory) == (copy_id, "")
+
+        await node.inventory.release(outer, (BUILD,))
+        await node.stop_task(inner)
+        replace_directory(node.data)
+        assert (await node.look(inner)).id == ""
+
+    run(check)
+
+
+def test_a_replaced_mount_does_not_vouch_for_a_path_in_it(node: Node) -> None:
+    async def check() -> None:
+        await node.claim(str(node.root), BUILD)
+        await node.claim(str(node.data))
+        replace_directory(node.root)
+        node.data.mkdir(parents=True)
+        assert (await node.look(str(node.data))).id == ""
+
+    run(check)
+
+
+@needs_root
+@pytest.mark.parametrize("level", ["data", "data/_data"])
+def test_an_application_does_not_vouch_for_an_unmounted_disk(node: Node, level: str) -> None:
+    async def check() -> None:
+        await node.claim(str(node.root), BUILD)
+        with mounted(node.root / level, "-t", "tmpfs", "disk"):
+            node.data.mkdir(exist_ok=True)
+            await node.claim(str(node.data))
+        assert (await node.look(str(node.data))).id == ""
+
+    run(check)
