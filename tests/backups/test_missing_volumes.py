@@ -163,6 +163,37 @@ def test_a_bind_mount_returns_by_itself_or_starts_empty(cluster: Cluster) -> Non
     assert stack.execute("ls", "/data") == ""
 
 
+def test_a_disk_below_a_bind_mount_returns_or_is_given_up(cluster: Cluster) -> None:
+    mount = "mount --bind /srv/disk /srv/nest/db"
+    cluster.nodes[1].execute("sh", "-ec", f"mkdir -p /srv/disk /srv/nest/db; {mount}")
+    stack = deploy(cluster, "nested", {**FILES, "volumes": ["/srv/nest:/data"]})
+    stack.execute("touch", "/data/db/file")
+    stack.shell("umount /srv/nest/db")
+    stack.wait_for_finding("if its disk is not mounted")
+    stack.project.skep("service", "restart", "nested_app", "--detach")
+    stack.wait_for_finding("pending")
+    stack.shell(mount)
+    stack.project.skep("service", "wait", "nested_app")
+    assert stack.execute("ls", "/data/db") == "file"
+
+    stack.stop()
+    stack.shell("umount /srv/nest/db")
+    stack.project.skep(*suggestion(stack.wait_for_finding("was replaced")), "--existing", "-y")
+    stack.start()
+    assert stack.execute("ls", "/data/db") == ""
+
+
+def test_a_deleted_directory_does_not_keep_its_task_running(cluster: Cluster) -> None:
+    stack = deploy(cluster, "deleted", {**FILES, "volumes": ["/srv/deleted:/data"]})
+    stack.shell("rmdir /srv/deleted; mkdir /srv/deleted")
+    command = suggestion(stack.wait_for_finding("is not the copy that had the data"))
+    stack.stop()
+    stack.project.skep(*command, "--empty", "-y")
+    stack.start()
+    stack.execute("touch", "/data/file")
+    assert stack.node.path("/srv/deleted/file").exists()
+
+
 def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:
     stack = deploy(cluster, "moved", DATABASE)
     stack.query("create table orders as select 1 as id")

@@ -114,6 +114,10 @@ class Inventory:
         """Return the marker that applied to a copy in the last scan."""
         return rules.identify(self._found.get(name), self.known.get(name))
 
+    def awaits_disk(self, name: str) -> bool:
+        """Return whether a disk was unmounted below a copy, which a new ID would give up."""
+        return bool(rules.list_unmounted(self._found.get(name), self.known.get(name)))
+
     async def claim(self, name: str) -> Marker | None:
         """Give a copy an ID if it has none. Return its marker, or None if it does not exist."""
         marker, found = self.identify(name), self.find(name)
@@ -136,7 +140,11 @@ class Inventory:
     ) -> None:
         """Store a copy's marker, and remember its directory as the one with the latest writes."""
         found, previous = self._found[name], self.known.get(name)
+        place = found.place
         if previous is not None and previous.marker.id == marker.id:
+            if writers is None:
+                mounts = (point for point in place.mounts if point in previous.place.mounts)
+                place = replace(place, mounts=tuple(mounts))
             # Any other directory is older from now on, even if a stale one has been accepted.
             marker = replace(marker, generation=max(marker.generation, previous.generation))
             writers = previous.writers if writers is None else writers
@@ -148,7 +156,7 @@ class Inventory:
             engine=self.engine,
             name=name,
             directory=found.directory,
-            place=found.place,
+            place=place,
             marker=marker,
             is_marked=found.can_mark,
             generation=marker.generation,

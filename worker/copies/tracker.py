@@ -286,7 +286,7 @@ class CopyTracker:
                 copy = inventory.copies.get(name)
                 is_writer = copies[name] and task.status.state is TaskState.RUNNING
                 with contextlib.suppress(Unreadable):
-                    if copy and not (copy.id or expected.get(name)):
+                    if copy and not (copy.id or expected.get(name) or inventory.awaits_disk(name)):
                         await inventory.claim(name)
                     elif is_writer and copy and copy.id == expected.get(name):
                         await _add_writer(inventory, name, task.assignment, is_new=False)

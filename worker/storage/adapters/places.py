@@ -14,12 +14,35 @@ from skep.worker.storage.core.copies import FoundCopy, KnownCopy, Place
 _PROC = Path("/proc")
 _OCTAL_ESCAPE = re.compile(rb"\\([0-7]{3})")
 
+# File systems that hold no lasting data, or that come and go by design.
+_TRANSIENT_TYPE = re.compile(
+    r"(dev)?tmpfs|ramfs|overlay|aufs|squashfs|nsfs|proc|sysfs|cgroup2?|devpts|mqueue|hugetlbfs"
+    r"|rpc_pipefs|bpf|autofs|fuse.*"
+)
+# Runtimes mount volumes and root file systems, also in a data root with another name.
+_TRANSIENT_PATH = re.compile(
+    r"^/(proc|sys|dev|run|snap)/|/\.zfs/|/volumes/[^/]+/_data$|/[0-9a-f]{64}"
+    r"|^/var/(lib/(docker|containerd|containers|kubelet|lxc|lxd|incus|machines|skep-\w+)|snap)/"
+)
+
 
 class MountTable:
     """The agent's mounts at one time. The constructor raises OSError if it cannot read them."""
 
     def __init__(self) -> None:
-        self._types = {point: kind for _, point, kind in _list_mounts(_PROC / "self")}
+        mounts = list(_list_mounts(_PROC / "self"))
+        self._types = {point: kind for _, point, kind in mounts}
+        # Automounts expire, and so do the submounts of an NFS export.
+        automounts = {point for _, point, kind in mounts if kind == "autofs"}
+        exports = (point for _, point, kind in mounts if kind in ("nfs", "nfs4"))
+        expiring = tuple(f"{point}/" for point in (*automounts, *exports))
+        self._lasting = sorted(
+            point
+            for point, kind in self._types.items()
+            if not (_TRANSIENT_TYPE.fullmatch(kind) or point.startswith(expiring))
+            and point not in automounts
+            and point.isprintable()
+        )
 
     def locate(self, found: FoundCopy) -> Place:
         """Return the place of a copy's directory, which need not exist or be accessible."""
@@ -31,7 +54,14 @@ class MountTable:
         mount_point = path
         while mount_point not in self._types and mount_point != "/":
             mount_point = os.path.dirname(mount_point)
-        return Place(mount_point=ascii(mount_point), inode=inode)
+        # A volume is itself in a runtime's directory, but no runtime mounts anything inside it.
+        is_volume = not found.name.startswith("/")
+        mounts = tuple(
+            point.removeprefix(f"{path}/")
+            for point in self._lasting
+            if point.startswith(f"{path}/") and (is_volume or not _TRANSIENT_PATH.search(point))
+        )
+        return Place(mount_point=ascii(mount_point), inode=inode, mounts=mounts)
 
 
 def is_deleted(known: KnownCopy) -> bool:

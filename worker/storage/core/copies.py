@@ -54,6 +54,10 @@ class Place(Struct, frozen=True, kw_only=True):
     mount_point: str = ""
     """The quoted path of the mount that contains the directory, or "" if that is unknown."""
     inode: int = 0
+    mounts: tuple[str, ...] = ()
+    """The lasting mount points below the directory, relative to it. For a `KnownCopy`, those that
+    were there when a writer last started.
+    """
 
 
 class FoundCopy(Struct, frozen=True, kw_only=True):
@@ -141,12 +145,21 @@ def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
         marker = None if known is None or known.is_marked else known.marker
     if marker is None or marker.is_replacing or _was_cleared_by_reboot(found, marker):
         return marker
-    if found.fingerprint is None:
+    if found.fingerprint is None or (
+        known and known.marker.id == marker.id and list_unmounted(found, known)
+    ):
         return None
     # If the parent differs too, the directory was copied along with its marker.
     is_copied = found.can_mark and marker.parent != found.parent
     is_same = found.fingerprint in (marker.fingerprint, marker.successor or None)
     return marker if is_copied or is_same else None
+
+
+def list_unmounted(found: FoundCopy | None, known: KnownCopy | None) -> list[str]:
+    """Return the mount points below a copy's directory that have lost their disks."""
+    if found is None or known is None:
+        return []
+    return [point for point in known.place.mounts if point not in found.place.mounts]
 
 
 def is_stale(found: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
@@ -167,7 +180,7 @@ def may_recreate(outer: FoundCopy, found: FoundCopy, known: KnownCopy) -> bool:
     Tasks do not mount or unmount the node's disks.
     """
     mount_points = {outer.place.mount_point, found.place.mount_point, known.place.mount_point}
-    return len(mount_points) == 1 and all(mount_points)
+    return len(mount_points) == 1 and all(mount_points) and not list_unmounted(found, known)
 
 
 def bind(marker: Marker, found: FoundCopy) -> Marker:
@@ -185,7 +198,10 @@ def describe(
     """
     marker, live_directory = identify(found, known), ""
     if known is not None and (marker is None or marker.id != known.marker.id):
-        if any(task_id in running for task_id in known.writers):
+        # A disk that was unmounted below the directory keeps its files without the task.
+        is_in_place = found is not None and found.fingerprint == known.marker.fingerprint
+        is_safe = is_in_place and bool(list_unmounted(found, known))
+        if not is_safe and any(task_id in running for task_id in known.writers):
             # The directory was hidden or removed, but the task's mount still refers to it.
             marker, live_directory = known.marker, known.directory
             found = found or FoundCopy(name=known.name, directory=known.directory)

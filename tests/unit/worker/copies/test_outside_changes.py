@@ -176,3 +176,46 @@ def test_an_application_does_not_vouch_for_an_unmounted_disk(node: Node, level: 
         assert (await node.look(str(node.data))).id == ""
 
     run(check)
+
+
+@needs_root
+@pytest.mark.parametrize("is_bind", [True, False])
+def test_a_disk_below_a_copy_is_part_of_it(node: Node, tmp_path: Path, is_bind: bool) -> None:
+    name, point, disk = str(node.data) if is_bind else "data", node.data / "p g", tmp_path / "disk"
+    disk.mkdir()
+    if subprocess.check_output(("stat", "-fc", "%T", disk)).strip() in (b"tmpfs", b"overlayfs"):
+        pytest.skip("requires a temporary directory on a disk")
+
+    async def check() -> None:
+        with mounted(point, "--bind", disk):
+            copy_id = await node.claim(name, TASK)
+        for _ in ("with the task", "after its exit"):
+            copy = await node.look(name)
+            assert (copy.id, copy.live_directory) == ("", "")
+            assert node.inventory.awaits_disk(name)
+            await node.stop_task(name)
+            node.restart()
+        with mounted(point, "--bind", disk):
+            assert (await node.look(name)).id == copy_id
+        # A task claims the copy once a user has accepted the existing files.
+        accepted_id = await node.claim(name, TASK)
+        assert (await node.look(name)).id == accepted_id != copy_id
+
+    run(check)
+
+
+@needs_root
+def test_transient_mounts_are_not_part_of_a_copy(node: Node, tmp_path: Path) -> None:
+    name, layer = str(node.root), node.root / "btrfs/subvolumes" / ("a" * 64)
+
+    async def check() -> None:
+        with (
+            mounted(node.root / "scratch", "-t", "tmpfs", "none"),
+            mounted(node.root / "proc", "-t", "proc", "none"),
+            mounted(node.root / "volumes/db/_data", "--bind", tmp_path / "agent"),
+            mounted(layer, "--bind", tmp_path / "agent"),
+        ):
+            copy_id = await node.claim(name, TASK)
+        assert (await node.look(name)).id == copy_id
+
+    run(check)
