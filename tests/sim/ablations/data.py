@@ -206,7 +206,7 @@ DATA = {
         ),
     ),
     "local data is lost after a restore": _during_replacement(
-        "cluster restore", EMPTY_STORAGE, _stub(losses, "_needs_data", False)
+        "cluster restore", EMPTY_STORAGE, _stub(losses, "needs_data", False)
     ),
     "shared volumes wait after a restore": _during_replacement(
         "cluster restore", SECOND_WRITER, _continue_on_shared_volumes

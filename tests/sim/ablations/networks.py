@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -62,12 +63,10 @@ def skip_full_state(patch: pytest.MonkeyPatch) -> None:
     """Send only the known changes, even if there is a gap since the client's version."""
     update_since = EndpointFeed.update_since
 
-    def partial(
-        self: EndpointFeed, version: int, node_id: NodeId, *, has_router: bool
-    ) -> list[bytes]:
+    def partial(self: EndpointFeed, version: int, node_id: NodeId, **options: Any) -> list[bytes]:
         if 0 < version <= self.version:
             self._floor = 0
-        return update_since(self, version, node_id, has_router=has_router)
+        return update_since(self, version, node_id, **options)
 
     patch.setattr(EndpointFeed, "update_since", partial)
 

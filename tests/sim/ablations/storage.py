@@ -22,6 +22,7 @@ from skep.manager.orchestration.storage.core import pool
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import checks, files, volumes
 from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.adoption import rule
 from skep.manager.workloads.stacks.core.project_layout import Layout
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.agent.actor import AgentActor
@@ -122,6 +123,8 @@ def lost_content(patch: pytest.MonkeyPatch) -> None:
 def removed_first(patch: pytest.MonkeyPatch) -> None:
     """Schedule a task on a node that still has a removed volume of the same name."""
     patch.setattr(filters, "_has_removed_volume", lambda *_: False)
+    # In the scenario, the task would also wait for the report of the node, which missed a probe.
+    patch.setattr(rule._Adopter, "_await_reports", lambda *_: None)
 
 
 def removed_in_use(patch: pytest.MonkeyPatch) -> None:

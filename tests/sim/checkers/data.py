@@ -83,6 +83,7 @@ class DataChecker:
         self._original_names: dict[str, str] = {}
         self._movable: set[tuple[str, str]] = set()
         self._written: dict[_Holder, tuple[Directory, int]] = {}
+        self._runs: set[str] = set()
         self._filled: dict[tuple[str, str], tuple[Directory, int]] = {}
 
     # ------------------------------------------------------------------------- operator actions
@@ -122,6 +123,8 @@ class DataChecker:
 
     def _follow_service(self, service: Service, tables: Tables) -> None:
         history, spec = self._services.setdefault(service.id, _History()), service.spec
+        if service.one_off is not None:
+            self._runs.add(service.name)
         if service.is_removing:
             history.removed_at = min(history.removed_at, self._now)
         if history.specs and history.specs[-1][1] == spec:
@@ -167,11 +170,14 @@ class DataChecker:
         self.write(new, is_single=is_single)
 
     def deleted(self, directory: Directory, remaining: Iterable[Directory]) -> None:
-        """Check that Skep has not deleted the only directory with a slot's last write."""
+        """Check that Skep has not deleted the only directory with a slot's last write.
+
+        The volumes that only one-off runs write to, such as those of verifications, are temporary.
+        """
         needed = {
             generation: service
             for (service, _, _), (_, generation) in self._written.items()
-            if generation in directory.generations
+            if generation in directory.generations and service not in self._runs
         }
         for other in remaining if needed else ():
             needed = {key: name for key, name in needed.items() if key not in other.generations}

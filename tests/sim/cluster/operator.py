@@ -262,7 +262,9 @@ class Operator:
         )
         try:
             service = await self._call_until_definite(caller, "UpdateService", request, Service)
-        except Conflict:
+        except (Conflict, FailedPrecondition) as error:
+            if not isinstance(error, Conflict) and not _protects_writer(error):
+                raise
             await self._unchanged(caller, spec.name)
         else:
             await self._written(caller, service, spec)
@@ -301,7 +303,7 @@ class Operator:
         """Check that a rollback to an existing revision failed only because of a concurrent
         change.
         """
-        if not isinstance(error, Conflict):
+        if not isinstance(error, Conflict) and not _protects_writer(error):
             self._world.problem(f"violation: cannot roll back {name} to {number}: {error}")
 
     async def _settle(self, caller: Caller, name: str) -> bool:
@@ -479,3 +481,8 @@ def _service_names(request: Struct) -> list[str]:
         case GetRequest() | RemoveRequest() | RollbackServiceRequest() | UpdateServiceRequest():
             return [request.ref]
     return []
+
+
+def _protects_writer(error: ClientError) -> bool:
+    """Return whether a change was rejected because it would have added a second writer."""
+    return "single-writer storage" in str(error)

@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     FailureAction,
+    Placement,
     RunSpec,
     ServiceSpec,
     StackSpec,
@@ -64,7 +65,7 @@ def _spec(volume: str, replicas: int = 1, *, has_members: bool = True) -> Servic
     run = RunSpec(command=("db",), env=(("MEMBERS", str(has_members)),), mounts=(mount,))
     return ServiceSpec(
         name="shop_db",
-        task=TaskSpec(run=run),
+        task=TaskSpec(run=run, placement=Placement(max_replicas_per_node=1)),
         replicas=replicas,
         has_members=has_members,
         update=UpdatePolicy(failure_action=FailureAction.ROLLBACK, monitor_ns=5 * SECOND_NS),
