@@ -33,9 +33,14 @@ from skep.manager.operations.backups.core.sources import NotReady
 from skep.manager.operations.core.step import NewId, Step, create
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.workloads.authorization.core.ownership import denied
 from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import find_retained, require_holder
+from skep.manager.workloads.resources.core.retained import (
+    find_retained,
+    find_unknown,
+    require_holder,
+)
 from skep.manager.workloads.resources.core.volume_access import choose_node
 
 PHASES = tuple(phase for phase in steps.PHASES if phase is not OperationPhase.CHECKING)
@@ -97,12 +102,12 @@ def get_export(run: BackupRun) -> VolumeExport:
 def select_source(view: View, export: VolumeExport, is_connected: IsConnected) -> Source:
     """Return the files to export. Raises CallError if no ready node has them."""
     volume = find(view, Volume, export.volume_id)
-    if export.retained:
+    unknown = find_unknown(view, volume, export.retained)
+    if export.retained and unknown is None:
         copy = find_retained(view, volume, export.retained)
         return Source(volume, require_holder(view, volume, copy), None, copy)
-    request = VolumeRequest(
-        volume=volume.id, action=VolumeAction.EXPORT, node=export.requested_node
-    )
+    node_ref = export.requested_node if unknown is None else unknown.node_id
+    request = VolumeRequest(volume=volume.id, action=VolumeAction.EXPORT, node=node_ref)
     node = choose_node(view, volume, request, is_connected)
     return Source(volume, node, find_copy(view, export, node.id))
 
@@ -162,12 +167,23 @@ def _check_complete(source: Source) -> None:
         raise failed_precondition(reason)
 
 
+def _is_unknown(source: Source) -> bool:
+    """Return whether a source is neither the volume's data, nor a copy that its slots have lost."""
+    volume, node_id = source.volume, source.node.id
+    unknown = None if source.retained else volume.unknown_copy_on(node_id)
+    if unknown is None or volume.is_located_on(node_id):
+        return False
+    return not (unknown.id and any(lost.copy_id == unknown.id for lost in volume.lost))
+
+
 def _record_source(step: Step[BackupRun], source: Source) -> None:
-    """Raise CallError unless the author may use the `x-backup` of a source."""
+    """Raise CallError unless the author may read a source, and use its `x-backup`."""
     tx, copy = step.tx, source.copy
     user = limited_user(tx, act_for(Transaction(tx, tx.now_ns), step.operation.author))
     if user is not None and copy is not None:
         sources.check_copy(tx, user, copy)
+    if user is not None and _is_unknown(source):
+        raise denied(f"only admins can export an unknown copy of volume {source.volume.name}")
     export = replace(get_export(step.state), is_dump=source.is_dump)
     service = "" if copy is None else copy.service.name
     step.update(export=export, service=service, node_id=source.node.id)

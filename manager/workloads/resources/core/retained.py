@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.messages.control import RemoveResponse
 from skep.domain.messages.files import RemoveRetainedCopyRequest
-from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RetainedCopy
+from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RecordedCopy, RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.volumes import can_use
@@ -19,6 +19,12 @@ from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import delete_old_copy, delete_unknown_copy
+
+
+def find_unknown(view: View, volume: Volume, ref: str) -> RecordedCopy | None:
+    """Return the unknown copy on the node with this name or ID, unless slots use that node."""
+    copies = (copy for copy in volume.unknown_copies if not volume.is_located_on(copy.node_id))
+    return next((c for c in copies if ref in (c.node_id, node_name(view, c.node_id))), None)
 
 
 def find_retained(view: View, volume: Volume, ref: str) -> RetainedCopy:
@@ -101,13 +107,11 @@ def remove_retained_copy(tx: Transaction, request: RemoveRetainedCopyRequest) ->
     volume = find(tx, Volume, request.ref)
     if reason := locked_reason(volume):
         raise failed_precondition(reason)
-    for unknown in volume.unknown_copies:
-        is_named = request.copy in (unknown.node_id, node_name(tx, unknown.node_id))
-        if is_named and not volume.is_located_on(unknown.node_id):
-            if is_limited(tx.caller):
-                raise CallError(Code.PERMISSION_DENIED, "only admins can delete an unknown copy")
-            delete_unknown_copy(tx, volume, unknown)
-            return RemoveResponse(id=volume.id, name=volume.name, nodes=(unknown.node_id,))
+    if (unknown := find_unknown(tx, volume, request.copy)) is not None:
+        if is_limited(tx.caller):
+            raise CallError(Code.PERMISSION_DENIED, "only admins can delete an unknown copy")
+        delete_unknown_copy(tx, volume, unknown)
+        return RemoveResponse(id=volume.id, name=volume.name, nodes=(unknown.node_id,))
     copy = find_retained(tx, volume, request.copy)
     if copy.id:
         tx.update(with_retained(volume, replace(copy, is_deleting=True)))

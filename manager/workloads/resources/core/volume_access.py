@@ -113,6 +113,8 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
     if may_have_files and target_id is not None and request.action is not VolumeAction.IMPORT:
         # A machine that has rejoined may still have the files.
         node_ids.add(target_id)
+    if target_id and request.action is VolumeAction.EXPORT and volume.unknown_copy_on(target_id):
+        node_ids.add(target_id)
     candidates = sorted(
         (
             node
