@@ -178,6 +178,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "live_directory": TEXT,
         "backup_ids": Budget(length=1 * KIB, items=16, total=16 * REPORTED_COPIES_LIMIT),
     },
+    "Handover": {"node_name": WORD},
     "CopyWriter": {"service_id": WORD, "service_name": WORD, "image": WORD},
     "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
     "LogsHeader": _HEADER,

@@ -21,12 +21,26 @@ def describe_lost(name: str, lost: LostVolume) -> str:
         return f"{subject} is missing on node {node}"
     if lost.cause is LossCause.REPLACED:
         return f"{subject} on node {node} was replaced, and is not the copy that had the data"
+    if lost.cause is LossCause.OUTDATED:
+        return f"{subject} on node {node} was reverted, and is missing its latest writes"
+    if lost.cause is LossCause.MOVED:
+        return (
+            f"{subject} was moved from node {node} to node {lost.moved_to}, which the managers "
+            "have no record of"
+        )
     return f"{subject} was lost with node {node}" if node else f"{subject} awaits its recovery"
 
 
 def advise_lost(name: str, lost: LostVolume, *, has_service: bool = True) -> str:
-    """Explain how to continue after a node has reported that a copy is missing or replaced."""
+    """Explain how to continue after a node has reported the loss of a copy."""
     wait = "if its disk is not mounted, mount it, and the data is used again automatically"
+    if lost.cause is LossCause.OUTDATED:
+        wait = "if you can undo the revert, do so, and the data is used again automatically"
+    elif lost.cause is LossCause.MOVED:
+        wait = (
+            f"start node {lost.moved_to} and run 'skep cluster resume', and if the task still "
+            f"waits, 'skep volume recover {shlex.quote(name)} --existing --node {lost.moved_to}'"
+        )
     if has_service:
         return f"{wait}; otherwise, run 'skep service recover {lost.service_name}'"
     return (

@@ -28,6 +28,14 @@ def describe_ahead(names: Sequence[str]) -> str:
     )
 
 
+def describe_down(names: Sequence[str]) -> str:
+    """Return the warning about nodes that were not ready when the cluster was resumed."""
+    return (
+        f"nodes that are down may have newer tasks and data: {join_names(sorted(names))}; once "
+        "they are back, run 'skep cluster resume' again"
+    )
+
+
 def describe_unknown(nodes: Sequence[UnknownNode]) -> str:
     """Return the warning about workers that the database does not list."""
     return (

@@ -147,6 +147,10 @@ class Inventory:
                 place = replace(place, mounts=tuple(mounts))
             # Any other directory is older from now on, even if a stale one has been accepted.
             marker = replace(marker, generation=max(marker.generation, previous.generation))
+            if (copy := self.copies.get(name)) and copy.live_directory:
+                marker = replace(
+                    marker, starts=max(marker.starts or 0, previous.marker.starts or 0)
+                )
             writers = previous.writers if writers is None else writers
             last_task = last_task or previous.last_task
         if found.can_mark and marker != found.marker:

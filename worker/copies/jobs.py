@@ -94,6 +94,8 @@ class _Job:
     """The snapshots that the copy holds once the job has succeeded."""
     has_result: bool = False
     """Whether the last output is a `BackupResult`."""
+    is_handover: bool = False
+    """Whether the job sends the final pass of a move."""
 
 
 class CheckedJobs:
@@ -139,6 +141,8 @@ class CheckedJobs:
         """Start a job with `start`. Raises Rejected if the node does not have its copy."""
         access = _ACCESS[job.action if job.transfer is None else job.transfer.step]
         checked = _Job(access, _as_mount(job.name, job), job.engine, job.copy, job.is_confined)
+        if job.transfer and job.transfer.step is TransferStep.SEND and job.transfer.is_final:
+            checked = dataclasses.replace(checked, is_handover=True)
         return await self._start(checked, partial(start, job))
 
     async def remove(
@@ -238,6 +242,12 @@ async def _begin(inventory: Inventory, job: _Job) -> str:
     marker = inventory.identify(name)
     if marker is not None and (changed := _before(marker, job)) != marker:
         await inventory.write(name, changed)
+    if marker is not None and job.is_handover and job.expected is not None:
+        # This may fail, because the files must be able to leave a disk that is read-only.
+        try:
+            await inventory.write(name, replace(marker, handover=job.expected.handover))
+        except (Retryable, OSError) as error:
+            log.warning("copy=%s handover=unsaved why=%s", name, error)
     return copy.id if (copy := inventory.copies.get(name)) else ""
 
 
@@ -250,11 +260,17 @@ def _before(marker: Marker, job: _Job) -> Marker:
                 operation_id=job.operation_id,
                 last_writer=marker.last_writer,
                 backup_ids=marker.backup_ids,
+                handover=marker.handover,
             )
             if is_repeated and job.operation_id:
                 replaced = marker.replaced or replaced
             return replace(
-                marker, is_replacing=True, last_writer=None, backup_ids=(), replaced=replaced
+                marker,
+                is_replacing=True,
+                last_writer=None,
+                backup_ids=(),
+                handover=None,
+                replaced=replaced,
             )
         case Access.REVERT if is_repeated:
             return replace(marker, is_replacing=True, backup_ids=())
@@ -277,6 +293,7 @@ def _after(marker: Marker, job: _Job, saved_id: str) -> Marker:
                 marker,
                 last_writer=previous.last_writer,
                 backup_ids=previous.backup_ids,
+                handover=previous.handover,
                 generation=generation,
                 is_replacing=False,
                 replaced=None,

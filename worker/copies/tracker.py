@@ -355,7 +355,9 @@ async def _add_writer(
     if known is not None and known.marker.id == marker.id:
         others = tuple(task_id for task_id in known.writers if task_id != task.id)
     last_task = None if task.origin or task.is_extra else describe_task(assignment)
-    marker = rules.bind(marker, found)
+    recorded = (copy.starts for copy in assignment.copies if copy.name == name)
+    starts = max((marker.starts or 0, *recorded)) + 1
+    marker = replace(rules.bind(marker, found), starts=starts, handover=None)
     await inventory.write(name, marker, writers=(*others, task.id), last_task=last_task)
 
 

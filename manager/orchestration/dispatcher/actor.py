@@ -128,13 +128,13 @@ class Dispatcher(Actor[Tick]):
         self._node_id = me
         self._managers = managers
         self._recorded: tuple[ManagerRow, ...] | None = None
-        self._reports = Reports(store, term, on_scheduled_s)
+        self.copies = CopyTracker(env, store, term)
+        self._reports = Reports(store, term, on_scheduled_s, self.copies.record_starts)
         self._nodes = NodeStates(env, store, term, lambda node_id: self._sessions.get(node_id))
         self._takes_datagrams = accept_datagrams
         self._datagrams: HeartbeatServer | None = None
         self._draining = DrainCoordinator(env.now, store, feed)
         self.paths = PathHealth(env, store, term, feed)
-        self.copies = CopyTracker(env, store, term)
         self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self.census = Census(env, store, term, is_first_leader=is_first_leader)
         self._sessions: dict[NodeId, Session] = {}

@@ -6,13 +6,15 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.rows.copies import CopyReport, LocalCopy
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.operations import Operation
+from skep.domain.rows.states import TaskState, order
 from skep.errors import Rejected
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.copies import (
@@ -22,6 +24,7 @@ from skep.manager.orchestration.dispatcher.core.copies import (
     record_comparison,
 )
 from skep.manager.orchestration.dispatcher.nodestates import try_write
+from skep.manager.orchestration.volumes.copies import list_task_copies
 from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 
@@ -31,6 +34,8 @@ log = logging.getLogger(__name__)
 CONCURRENT_WRITES = 50
 # A node has at most the Docker and the process engine, unless it has custom engines.
 ENGINES_LIMIT = 8
+# These keep a command of statuses small. Other volumes are written separately.
+ATTACHED_VOLUMES_LIMIT, ATTACHED_ENTRIES_LIMIT = 20, 8
 
 
 class CopyTracker:
@@ -75,12 +80,37 @@ class CopyTracker:
         disk = self._disks.get(node_id, {}).get(engine)
         return None if disk is None else disk.copies.get(name)
 
+    def record_starts(self, tx: Transaction, previous: Iterable[Task]) -> None:
+        """Add the start counts of copies to the command that stores their tasks' statuses.
+
+        `previous` are the earlier versions of those tasks. This saves a Raft write per start.
+        """
+        started = [
+            item for old in previous for item in _list_started(tx, old, tx.get(Task, old.id))
+        ]
+        for node_id, volume in started[:ATTACHED_VOLUMES_LIMIT]:
+            volume = tx.get(Volume, volume.id) or volume
+            entries = (*volume.locations, *volume.copies, *volume.retained_copies, *volume.lost)
+            copies = []
+            for copy in volume.copies:
+                found = self.find(node_id, copy.engine, volume.name)
+                is_reported = copy.node_id == node_id and found and found.id == copy.id
+                starts = found.starts or 0 if found and is_reported else 0
+                copies.append(replace(copy, starts=max(copy.starts, starts)))
+            if tuple(copies) != volume.copies and len(entries) <= ATTACHED_ENTRIES_LIMIT:
+                tx.update(replace(volume, copies=tuple(copies)))
+
     def changed(self, changes: Iterable[Change]) -> None:
         """Take note of committed changes."""
         for change in changes if self._disks else ():
             row = change.row
             if type(row) is Volume:
                 self._compare_volume(row)
+            elif type(row) is Task and type(change.old) is Task:
+                # The report may have arrived while the status was being committed.
+                for node_id, volume in _list_started(self._store.tables, change.old, row):
+                    self._due.setdefault(volume.name, {}).setdefault(node_id, set())
+                    self.write_due()
             elif type(row) is Node and type(change.old) is Node:
                 self._drop_deleted(row, change.old)
             elif type(row) is Operation and row.restore is not None and row.is_finished:
@@ -165,3 +195,15 @@ class CopyTracker:
                 failed[name] = nodes
         except Rejected as error:
             log.error("volume=%s failed to record its copies why=%s", name, error)
+
+
+def _list_started(view: View, old: Task, task: Task | None) -> list[tuple[NodeId, Volume]]:
+    """Return the node and the volumes of a task, if it has started since its `old` version."""
+    if task is None or not order(old.status.state) < order(TaskState.RUNNING) <= order(
+        task.status.state
+    ):
+        return []
+    if (node := view.get(Node, task.node_id or "")) is None:
+        return []
+    names = list_task_copies(view, task, node)
+    return [(node.id, volume) for name in names if (volume := view.named(Volume, name))]

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from skep.domain.base import SECOND_NS, NodeId, SessionId, TaskId
-from skep.domain.messages.session import StatusBatch
+from skep.domain.messages.session import StatusBatch, TaskReport
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.explain.conditions import describe_status
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.statuses import store_reports
 
@@ -26,11 +27,13 @@ class Reports:
     """Writer for status reports during one term.
 
     `on_scheduled_s` is called with the seconds that each task took from creation to running.
+    `on_stored` is called with each transaction, and the previous versions of its tasks.
     """
 
     store: Store
     term: int
     on_scheduled_s: Callable[[float], None]
+    on_stored: Callable[[Transaction, Sequence[Task]], None]
 
     async def commit(
         self, node_id: NodeId, session_id: SessionId, batch: StatusBatch
@@ -44,7 +47,7 @@ class Reports:
         for start in range(0, len(batch.reports), REPORTS_PER_COMMAND):
             reports = batch.reports[start : start + REPORTS_PER_COMMAND]
             previous += await self.store.update(
-                partial(store_reports, node_id=node_id, session_id=session_id, reports=reports),
+                partial(self._store, node_id=node_id, session_id=session_id, reports=reports),
                 term=self.term,
                 can_wait=True,
             )
@@ -64,3 +67,10 @@ class Reports:
             for task in tasks
             if task is not None and task.node_id == node_id and task.status.session_id != session_id
         ]
+
+    def _store(
+        self, tx: Transaction, node_id: NodeId, session_id: SessionId, reports: Sequence[TaskReport]
+    ) -> list[Task]:
+        previous = store_reports(tx, node_id, session_id, reports)
+        self.on_stored(tx, previous)
+        return previous

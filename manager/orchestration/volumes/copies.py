@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from skep.domain.base import NodeId, replace
-from skep.domain.rows.copies import CopyDecision, CopyState, ExpectedCopy, RecordedCopy
+from skep.domain.rows.copies import (
+    CopyDecision,
+    CopyState,
+    ExpectedCopy,
+    Handover,
+    LossCause,
+    RecordedCopy,
+)
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState
@@ -31,7 +38,13 @@ def expect_copy(volume: Volume, node_id: NodeId | None, engine: str = "") -> Exp
     if copy is None or copy.state is CopyState.UNKNOWN:
         return None
     accepted = copy.directory if copy.decision is CopyDecision.ACCEPT else ""
-    return ExpectedCopy(name=volume.name, id=copy.id, accepted_directory=accepted)
+    return ExpectedCopy(
+        name=volume.name,
+        id=copy.id,
+        accepted_directory=accepted,
+        starts=copy.starts,
+        handover=copy.handover,
+    )
 
 
 def find_copy(volume: Volume, node_id: NodeId | None, engine: str = "") -> RecordedCopy | None:
@@ -66,9 +79,22 @@ def with_moved_copy(volume: Volume, source_id: NodeId, target_id: NodeId) -> Vol
     return with_new_copy(volume, target_id, copy.engine, is_adopted=copy.is_adopted)
 
 
+def with_handover(volume: Volume, node_id: NodeId, handover: Handover) -> Volume:
+    """Return a volume that may use a node's copy even though a move has sent its final pass."""
+    copies = (
+        replace(copy, handover=handover)
+        if copy.node_id == node_id and handover.is_after(copy.handover)
+        else copy
+        for copy in volume.copies
+    )
+    return replace(volume, copies=tuple(copies))
+
+
 def with_abandoned_copies(volume: Volume, losses: Iterable[LostVolume]) -> Volume:
     """Return a volume that starts empty, and does not use these lost copies if they return."""
-    ids = (lost.copy_id for lost in losses if lost.location and lost.copy_id)
+    # A copy that is still on its node keeps its ID when it is emptied.
+    gone = (lost for lost in losses if lost.cause not in (LossCause.OUTDATED, LossCause.MOVED))
+    ids = (lost.copy_id for lost in gone if lost.location and lost.copy_id)
     abandoned = tuple(dict.fromkeys((*volume.abandoned_copy_ids, *ids)))
     return replace(volume, abandoned_copy_ids=abandoned[-ABANDONED_LIMIT:])
 

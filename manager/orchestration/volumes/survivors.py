@@ -53,6 +53,13 @@ def find_survivor(view: View, volume: Volume, node_name: str) -> Finding | None:
     node, survivor = candidates[0]
     if not _is_same(lost, survivor):
         return Finding(node, survivor, "it is not the copy that the cluster had recorded")
+    if survivor.handover and survivor.handover.is_after(lost.handover):
+        target = survivor.handover.node_name
+        for other, rival in candidates:
+            if other.name == target and not _is_same(lost, rival):
+                return Finding(
+                    other, rival, f"the managers do not know its move from node {node.name}"
+                )
     doubts = [
         *(
             f"node {other.name} has another copy, to which the volume may have moved since"
@@ -89,6 +96,13 @@ def _list_doubts(
 ) -> Iterator[str]:
     if survivor.foreign_user:
         yield f"container {survivor.foreign_user} is using it"
+    if survivor.handover and survivor.handover.is_after(losses[0].handover):
+        yield (
+            f"it was later moved to node {survivor.handover.node_name}, so first join that node, "
+            "which may have newer data"
+        )
+    if survivor.starts is not None and survivor.starts < losses[0].starts:
+        yield "it has been reverted to an earlier state"
     series = {row.id for row in view.all(BackupSeries) if row.volume_id == volume.id}
     backups = (row for row in view.all(Backup) if row.series_id in series and not row.is_corrupt)
     own = (row for row in backups if row.copy_id == survivor.id)
@@ -135,7 +149,11 @@ def with_used_survivors(view: View, volume: Volume) -> Volume:
             for at in losses
         )
         record = RecordedCopy(
-            node_id=node_id, engine=survivor.engine, id=survivor.id, is_adopted=losses[0].is_adopted
+            node_id=node_id,
+            engine=survivor.engine,
+            id=survivor.id,
+            is_adopted=losses[0].is_adopted,
+            handover=survivor.handover,
         )
         volume = replace(
             volume,

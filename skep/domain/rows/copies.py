@@ -29,6 +29,19 @@ class CopyWriter(Struct, frozen=True, kw_only=True):
     image: str = ""
 
 
+class Handover(Struct, frozen=True, kw_only=True):
+    """The final pass of a move, after which another node may have newer files than its source."""
+
+    at_ns: int
+    """Orders the handovers of one copy."""
+    node_name: str
+    """The target of the move."""
+
+    def is_after(self, other: Handover | None) -> bool:
+        """Return whether someone who knows only of `other` has missed this handover."""
+        return other is None or self.at_ns > other.at_ns
+
+
 class LocalCopy(Struct, frozen=True, kw_only=True):
     """A copy as a node finds it on its disk."""
 
@@ -58,6 +71,20 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
     """The latest backups that were taken from the copy's current files, or restored into them,
     oldest first. The copy is at least as recent as each of them.
     """
+    starts: int | None = None
+    """How many tasks have started with write access, or None if the node cannot tell. It is stored
+    before each start, so it decreases only if the disk is reverted.
+    """
+    handover: Handover | None = None
+    """Set if a move has sent the files, and nothing has written to them since."""
+
+    def is_behind(self, starts: int) -> bool:
+        """Return whether the copy predates a start. A diverged copy has its writes elsewhere."""
+        return self.starts is not None and self.starts < starts and not self.live_directory
+
+    def is_superseded(self, known: Handover | None) -> bool:
+        """Return whether the copy was the source of a later move than the `known` one."""
+        return self.handover is not None and self.handover.is_after(known)
 
 
 class CopyReport(Struct, frozen=True, kw_only=True):
@@ -100,6 +127,10 @@ class LossCause(enum.Enum):
     """The node no longer has the copy, as after a prune or while a disk is not mounted."""
     REPLACED = "replaced"
     """The node has another copy under the same name."""
+    OUTDATED = "outdated"
+    """The node has an earlier state of the copy, as after a revert to a snapshot."""
+    MOVED = "moved"
+    """The copy was the source of a move that reverted managers do not know."""
 
 
 class RecordedCopy(Struct, frozen=True, kw_only=True):
@@ -123,6 +154,12 @@ class RecordedCopy(Struct, frozen=True, kw_only=True):
     is_live_empty: bool = False
     """For a diverged copy, `LocalCopy.is_live_empty`."""
     decision: CopyDecision = CopyDecision.NONE
+    starts: int = 0
+    """The highest `LocalCopy.starts` that has been stored."""
+    handover: Handover | None = None
+    """The latest handover that does not keep slots from using the copy, because the managers know
+    its outcome or a user has chosen the copy since. For an unknown copy, `LocalCopy.handover`.
+    """
 
     @property
     def is_undecided(self) -> bool:
@@ -142,6 +179,8 @@ class Survivor(Struct, frozen=True, kw_only=True):
     foreign_user: str = ""
     last_writer: CopyWriter | None = None
     backup_ids: tuple[str, ...] = ()
+    starts: int | None = None
+    handover: Handover | None = None
 
 
 class ExpectedCopy(Struct, frozen=True, kw_only=True):
@@ -158,6 +197,10 @@ class ExpectedCopy(Struct, frozen=True, kw_only=True):
     """The stale directory of a diverged copy, if an administrator has chosen to continue with it.
     The node reports the copy as diverged until a task starts there.
     """
+    starts: int = 0
+    """See `RecordedCopy.starts`."""
+    handover: Handover | None = None
+    """See `RecordedCopy.handover`. The source of a move stores it before the final pass."""
 
 
 class RetainedCopy(Struct, frozen=True, kw_only=True):

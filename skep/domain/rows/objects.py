@@ -29,7 +29,14 @@ from skep.domain.base import (
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.copies import CopyState, LossCause, RecordedCopy, RetainedCopy, Survivor
+from skep.domain.rows.copies import (
+    CopyState,
+    Handover,
+    LossCause,
+    RecordedCopy,
+    RetainedCopy,
+    Survivor,
+)
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
@@ -681,6 +688,12 @@ class LostVolume(Struct, frozen=True, kw_only=True):
     """Where the slot continues if the copy returns. Set only if the node has reported the loss."""
     is_adopted: bool = False
     """The lost copy's `RecordedCopy.is_adopted`."""
+    starts: int = 0
+    """The lost copy's `RecordedCopy.starts`."""
+    handover: Handover | None = None
+    """The lost copy's `RecordedCopy.handover`."""
+    moved_to: str = ""
+    """If the cause is a move, the name of its target."""
     engine: str = ""
     old_copy_nodes: tuple[str, ...] = ()
     """The names of the nodes that were known to have outdated copies."""

@@ -48,6 +48,6 @@ class ResumeClusterResponse(Struct, frozen=True, kw_only=True):
     """Confirms that the cluster is no longer paused."""
 
     problems: tuple[str, ...] = ()
-    """What the cluster's recovery has not restored, or what `force` has allowed."""
+    """What the cluster's recovery has not restored, what `force` has allowed, and warnings."""
     nodes: tuple[str, ...] = ()
     """The names of the nodes that were ahead."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from skep.domain.rows.copies import Handover, LocalCopy
 from skep.manager.orchestration.dispatcher.core import copies
 from skep.manager.orchestration.orchestrator.core import reconcile
 from skep.manager.workloads.resources.core import restarts
 from tests.sim.ablations.ablation import Ablation
+from tests.sim.checkers.data import EMPTY_STORAGE
+from tests.sim.scenarios.older_copies import STARTED
 
 LOST_COPIES = {
     "a copy that is missing or replaced is lost": Ablation(
@@ -19,6 +22,18 @@ LOST_COPIES = {
         "late-disk",
         range(1),
         ("all databases run",),
+    ),
+    "a copy that was reverted is lost": Ablation(
+        lambda patch: patch.setattr(LocalCopy, "is_behind", lambda *_: False),
+        "reverted-worker",
+        range(1),
+        (STARTED,),
+    ),
+    "the source of a move that the managers do not know is not used": Ablation(
+        lambda patch: patch.setattr(Handover, "is_after", lambda *_: False),
+        "forgotten-move",
+        range(1),
+        (STARTED, EMPTY_STORAGE),
     ),
     "a request never stops a task on a diverged copy": Ablation(
         lambda patch: patch.setattr(restarts, "check_restarts", lambda tx: None),

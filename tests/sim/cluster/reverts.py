@@ -24,7 +24,7 @@ def take_snapshot(cluster: SimCluster, workers: Sequence[Worker] = ()) -> DiskSn
     """Copy the disks of all managers, and the state directories of `workers`."""
     managers = cluster.processes[: len(cluster.control_addresses)]
     processes = (*managers, *(p for worker in workers for p in (worker.agent, worker.proxy)))
-    disks = {process: _copy_disk(process, process.disk) for process in processes}
+    disks = {process: copy_disk(process, process.disk) for process in processes}
     return DiskSnapshot(disks, _copy_checker(cluster, cluster.checker))
 
 
@@ -32,7 +32,7 @@ def revert(cluster: SimCluster, snapshot: DiskSnapshot) -> None:
     """Cut the power of the processes in a snapshot, and boot them from it."""
     for process, disk in snapshot.disks.items():
         process.crash(is_power_lost=True)
-        process.disk = _copy_disk(process, disk)
+        process.disk = copy_disk(process, disk)
     checker = _copy_checker(cluster, snapshot.checker)
     checker.continue_after_revert(cluster.checker)
     cluster.checker = checker
@@ -41,7 +41,8 @@ def revert(cluster: SimCluster, snapshot: DiskSnapshot) -> None:
         process.boot()
 
 
-def _copy_disk(process: SimNode, source: SimDisk) -> SimDisk:
+def copy_disk(process: SimNode, source: SimDisk) -> SimDisk:
+    """Return a disk for a process, with the contents of another."""
     world = process.world
     disk = SimDisk(process.name, world.rng(f"disk:{process.name}.{process.lives}"), world.trace)
     disk.copy_from(source)

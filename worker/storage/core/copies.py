@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from skep.domain.base import Struct, TaskId, replace
-from skep.domain.rows.copies import CopyWriter, ExpectedCopy, LocalCopy
+from skep.domain.rows.copies import CopyWriter, ExpectedCopy, Handover, LocalCopy
 from skep.domain.rows.positions import HeldTask
 from skep.domain.spec.storage import Mount
 
@@ -27,6 +27,7 @@ class ReplacedFiles(Struct, frozen=True, kw_only=True):
     operation_id: str
     last_writer: CopyWriter | None = None
     backup_ids: tuple[str, ...] = ()
+    handover: Handover | None = None
 
 
 class Marker(Struct, frozen=True, kw_only=True):
@@ -46,6 +47,10 @@ class Marker(Struct, frozen=True, kw_only=True):
     last_writer: CopyWriter | None = None
     backup_ids: tuple[str, ...] = ()
     replaced: ReplacedFiles | None = None
+    starts: int | None = 0
+    """See `LocalCopy.starts`."""
+    handover: Handover | None = None
+    """See `LocalCopy.handover`."""
 
 
 class Place(Struct, frozen=True, kw_only=True):
@@ -140,7 +145,7 @@ def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
     if found.can_mark:
         marker = found.marker
     elif found.label_id and (known is None or known.marker.id != found.label_id):
-        marker = Marker(id=found.label_id, fingerprint=found.label_id)
+        marker = Marker(id=found.label_id, fingerprint=found.label_id, starts=None)
     else:
         marker = None if known is None or known.is_marked else known.marker
     if marker is None or marker.is_replacing or _was_cleared_by_reboot(found, marker):
@@ -223,6 +228,8 @@ def describe(
         live_directory=live_directory,
         last_writer=marker.last_writer if marker else None,
         backup_ids=marker.backup_ids if marker else (),
+        starts=marker.starts if marker else None,
+        handover=marker.handover if marker else None,
     )
 
 
@@ -235,6 +242,10 @@ def find_mismatch(
         return f"{subject} is missing on this node"
     if expected.id and copy.id != expected.id:
         return f"{subject} has been replaced on this node, or its disk is not mounted"
+    if expected.id and copy.is_behind(expected.starts):
+        return f"{subject} has been reverted to an earlier state on this node"
+    if expected.id and copy.handover and copy.is_superseded(expected.handover):
+        return f"{subject} has been moved to node {copy.handover.node_name}"
     is_accepted = (
         bool(expected.accepted_directory) and expected.accepted_directory == copy.directory
     )

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
-from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.copies import Handover, RetainedCopy
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole, Volume
@@ -26,6 +26,7 @@ from skep.manager.operations.core.step import NewId, Step, list_states
 from skep.manager.operations.moves.core import planning
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
+from skep.manager.orchestration.volumes.copies import with_handover
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import set_expiry, with_retained
@@ -273,7 +274,17 @@ def _await_stop(step: Step[VolumeMove]) -> None:
             )
         _wait(step, wait, WAIT_NS + sum(row.spec.task.run.stop_ns for row in services))
     else:
+        _record_handover(step)
         step.enter(OperationPhase.SYNCING)
+
+
+def _record_handover(step: Step[VolumeMove]) -> None:
+    """Record what the source will store with its copies, so that a failed move can use them."""
+    tx, move = step.tx, step.state
+    name = target.name if (target := tx.get(Node, move.target_id)) else ""
+    handover = Handover(at_ns=step.operation.created_at_ns, node_name=name)
+    for volume in planning.list_volumes(tx, move):
+        tx.update(with_handover(volume, move.source_id, handover))
 
 
 def _hold_services(step: Step[VolumeMove]) -> None:
@@ -370,6 +381,7 @@ def _revert(step: Step[VolumeMove], tasks: list[Task], reason: str) -> None:
     tx, move = step.tx, step.state
     for volume in planning.list_volumes(tx, move):
         tx.update(planning.relocate(volume, move.target_id, move.source_id))
+    _record_handover(step)
     _record_copies(tx, move, move.target_id, is_partial=True)
     # Removed tasks do not count against the restart policy.
     _remove_tasks(tx, (task for task in tasks if task.node_id is not None))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.operations import (
     Operation,
     OperationKind,
@@ -18,6 +18,7 @@ from skep.domain.rows.recovery import (
 )
 from skep.errors import invalid_field
 from skep.explain.operations import describe_wait
+from skep.explain.recovery import describe_down
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step, create
@@ -57,9 +58,14 @@ def resume_cluster(
     Raises:
         CallError: That would stop or change a service, or data is being restored.
     """
+    down = [
+        row.name for row in tx.all(Node) if row.state is not NodeState.READY and not row.is_ahead
+    ]
+    warnings = [describe_down(down)] if down else []
     if ahead := [node for node in tx.all(Node) if node.is_ahead]:
         effects = discard_newer_state(tx, ahead, new_id, force=request.force)
-        return ResumeClusterResponse(problems=effects, nodes=tuple(node.name for node in ahead))
+        names = tuple(node.name for node in ahead)
+        return ResumeClusterResponse(problems=(*effects, *warnings), nodes=names)
     settings, step = tx.get(BackupSettings, SETTINGS_ID), _find_latest(tx, new_id)
     active = None if step is None or step.operation.is_finished else step
     wait = None if active is None else status.find_pending_step(active)
@@ -73,7 +79,7 @@ def resume_cluster(
         tx.update(replace(settings, is_paused=False, node_labels=()))
     problems = () if active is None else status.list_problems(active)
     bypassed = survivors.list_bypassed_copies(tx)[: status.LINES_LIMIT]
-    return ResumeClusterResponse(problems=(*problems, *bypassed))
+    return ResumeClusterResponse(problems=(*problems, *bypassed, *warnings))
 
 
 def _find_latest(tx: Transaction, new_id: NewId) -> Step[Recovery] | None:

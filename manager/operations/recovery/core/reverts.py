@@ -27,6 +27,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.settings import get_settings, save_settings
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId
+from skep.manager.operations.recovery.core.survivors import describe_bypassed
 from skep.manager.orchestration.scheduler.core.filters import loads_by_node
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
@@ -34,6 +35,7 @@ from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.ahead import is_superseded, list_claims
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
+from skep.manager.orchestration.volumes.copies import needs_data
 
 LINES_LIMIT = 40
 
@@ -81,6 +83,7 @@ def discard_newer_state(
     for claim in {(claim.service.id, claim.held.slot): claim for claim in found}.values():
         if claim.service.spec.mode.is_counted:
             effects += _follow_data(tx, claim, new_id)
+    effects += (effect for node in nodes for effect in _describe_stranded(tx, node))
     effects = list(dict.fromkeys(effects))
     if len(effects) > LINES_LIMIT:
         effects[LINES_LIMIT:] = [f"and {len(effects) - LINES_LIMIT} more"]
@@ -134,6 +137,22 @@ def _describe_changes(tx: Transaction, node: Node) -> Iterator[str]:
             yield f"{subject} would be stopped, because it is stopped, removed or scaled to 0"
 
 
+def _describe_stranded(tx: Transaction, node: Node) -> Iterator[str]:
+    """Describe the data of a late node's tasks, whose slots have continued on other nodes."""
+    assert node.newer_state is not None, node.id
+    unknown = [held for held in node.newer_state.tasks if tx.get(Task, held.id) is None]
+    for volume in tx.all(Volume):
+        former = {place.node_id for place in (*volume.locations, *volume.former_locations)}
+        if node.id in former or volume.old_copy_on(node.id):
+            continue
+        # An earlier task may have had other storage.
+        users = (held for held in unknown if held.created_at_ns >= volume.created_at_ns)
+        slots = {(held.service_name, held.slot) for held in users}
+        places = (at for at in volume.locations if (at.service_name, at.slot) in slots)
+        if any(not at.is_network and needs_data(tx, volume, at) for at in places):
+            yield describe_bypassed(volume, node)
+
+
 def _is_wanted(service: Service) -> bool:
     has_slots = bool(service.spec.replicas) or not service.spec.mode.is_counted
     return service.is_sleeping or (has_slots and not (service.is_stopped or service.is_removing))
@@ -156,6 +175,18 @@ def _follow_data(tx: Transaction, claim: _Claim, new_id: NewId) -> list[str]:
         if (other := tx.get(Node, old.node_id))
     ]
     write_locations(tx, changed, new_id)
+    for volume in filter(None, (tx.named(Volume, name) for name in changed)):
+        # The source of a move was resumed first, and the slot has been waiting for this node.
+        resolved = [
+            lost
+            for lost in volume.lost
+            if (lost.service_name, lost.slot, lost.moved_to)
+            == (task.service_name, task.slot, node.name)
+        ]
+        if resolved:
+            left = (*volume.former_locations, *(at.location for at in resolved if at.location))
+            lost = tuple(entry for entry in volume.lost if entry not in resolved)
+            tx.update(replace(volume, lost=lost, former_locations=left))
     return effects
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.copies import CopyState
+from skep.domain.rows.copies import CopyState, RecordedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
@@ -15,6 +15,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step, list_children
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
+from skep.manager.orchestration.volumes.copies import needs_data
 from skep.manager.orchestration.volumes.survivors import find_survivor, with_used_survivors
 
 # If some machines have survived, the others are probably being rejoined one after the other.
@@ -65,24 +66,35 @@ def use_survivors(step: Step[Recovery]) -> None:
 
 
 def list_bypassed_copies(view: View) -> list[str]:
-    """Describe the original copies that have turned up after their backups were restored."""
+    """Describe the copies that have turned up after a backup or an older copy was put to use."""
     saved = {
         (series.volume_id, backup.copy_id)
         for backup in view.all(Backup)
         if backup.copy_id and (series := view.get(BackupSeries, backup.series_id))
     }
     return [
-        _describe_bypassed(volume, node)
+        describe_bypassed(volume, node, is_original=(volume.id, copy.id) in saved)
         for volume in view.all(Volume)
         for copy in volume.copies
-        if copy.state is CopyState.UNKNOWN and not volume.lost and (volume.id, copy.id) in saved
+        if copy.state is CopyState.UNKNOWN and not volume.lost
+        if not volume.is_located_on(copy.node_id)
+        if _may_be_newer(view, volume, copy, is_original=(volume.id, copy.id) in saved)
         if (node := view.get(Node, copy.node_id))
     ]
 
 
-def _describe_bypassed(volume: Volume, node: Node) -> str:
+def _may_be_newer(view: View, volume: Volume, copy: RecordedCopy, *, is_original: bool) -> bool:
+    if copy.handover is not None:
+        target = view.named(Node, copy.handover.node_name)
+        return is_original and not (target and volume.is_located_on(target.id))
+    is_needed = any(needs_data(view, volume, place) for place in volume.locations)
+    return is_original or (bool(copy.id) and is_needed)
+
+
+def describe_bypassed(volume: Volume, node: Node, *, is_original: bool = False) -> str:
+    """Describe a node's copy that no slot uses, and the commands that use or delete it."""
     text = (
-        f"node {node.name} has the original copy of {name_storage(volume.name)}, which may be "
-        "newer than the data in use"
+        f"node {node.name} has {'the original' if is_original else 'another'} copy of "
+        f"{name_storage(volume.name)}, which may be newer than the data in use"
     )
     return text if volume.is_bind else f"{text}; {advise_unknown(volume.name, node.name)}"

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from skep.domain.messages.restores import RecoverServiceRequest, RecoveryChoice, RecoveryPlan
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.copies import CopyState
+from skep.domain.rows.copies import CopyState, LossCause
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import Operation
@@ -173,6 +173,8 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
     if not name:
         return "use the files in the shared storage, once no old machine writes to them", True
     if (lost := copy.reported_loss) is not None and lost.location is not None:
+        if lost.cause in (LossCause.OUTDATED, LossCause.MOVED):
+            return f"use the files on node {name}, without the latest writes", True
         record = find_copy(copy.volume, lost.location.node_id, lost.location.engine)
         if record is not None and record.state is CopyState.UNKNOWN:
             return f"use the files that node {name} has now, although they are another copy", True

@@ -1,8 +1,9 @@
 """Compares the copies that a node reports with the cluster's record of them.
 
 A slot's location takes the ID that its node reports first. From then on, a copy that is missing or
-has another ID is lost, until the same copy returns or an operator decides. A report changes only
-the records, locations and tasks of its own node.
+has another ID is lost, until the same copy returns or an operator decides. So is a copy that has
+been reverted, or moved without the managers' knowledge. A report changes only the records,
+locations and tasks of its own node.
 """
 
 from __future__ import annotations
@@ -57,6 +58,8 @@ def read_report(node_id: NodeId, report: CopyReport) -> Disk:
             id=copy.id[:ID_LIMIT],
             directory=printable(copy.directory[:DIRECTORY_LIMIT]),
             live_directory=printable(copy.live_directory[:DIRECTORY_LIMIT]),
+            handover=copy.handover
+            and replace(copy.handover, node_name=printable(copy.handover.node_name[:ID_LIMIT])),
         )
         for copy in report.copies
     }
@@ -82,7 +85,7 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
         # A node also does not know a host path until it has given it an ID.
         return volume
     else:
-        is_wrong = found is None or record.id not in ("", found.id)
+        is_wrong = found is None or (bool(record.id) and not _is_current(found, record))
     if is_wrong:
         if volume.lock is not None or (record and record.is_adopted and not is_used):
             # The operation's job fails, and the loss is recorded when the lock is released. An
@@ -123,6 +126,12 @@ def _is_on(disk: Disk, place: VolumeLocation) -> bool:
     return place.node_id == disk.node_id and place.engine in ("", disk.engine)
 
 
+def _is_current(found: LocalCopy, record: RecordedCopy) -> bool:
+    """Return whether a copy is the recorded one, and has its latest writes."""
+    is_old = found.is_behind(record.starts) or found.is_superseded(record.handover)
+    return found.id == record.id and not is_old
+
+
 def _lose(view: View, node: Node, disk: Disk, volume: Volume) -> Volume:
     """Move the slots that need a copy from `locations` to `lost`."""
     places = [place for place in volume.locations if _is_on(disk, place)]
@@ -139,19 +148,42 @@ def _lose(view: View, node: Node, disk: Disk, volume: Volume) -> Volume:
             slot=place.slot,
             node_name=node.name,
             copy_id=record.id,
-            cause=_find_cause(disk, volume),
             location=replace(place, engine=disk.engine),
             is_adopted=record.is_adopted,
+            starts=record.starts,
+            handover=record.handover,
         )
         for place in needy
     )
+    lost = (_with_cause(entry, disk.copies.get(volume.name)) for entry in lost)
     # Exempt slots get a new location when they start. Until then, nothing may record the new files.
     locations = tuple(at for at in volume.locations if at not in places)
     return replace(volume, locations=locations, lost=(*volume.lost, *lost))
 
 
-def _find_cause(disk: Disk, volume: Volume) -> LossCause:
-    return LossCause.REPLACED if volume.name in disk.copies else LossCause.MISSING
+def _with_cause(lost: LostVolume, found: LocalCopy | None) -> LostVolume:
+    """Return a loss with the cause that follows from what its node has now."""
+    cause, moved_to = LossCause.MISSING if found is None else LossCause.REPLACED, ""
+    if found is not None and found.id and found.id == lost.copy_id:
+        if found.is_behind(lost.starts):
+            cause = LossCause.OUTDATED
+        elif found.handover and found.is_superseded(lost.handover):
+            cause, moved_to = LossCause.MOVED, found.handover.node_name
+        elif lost.cause in (LossCause.OUTDATED, LossCause.MOVED):
+            # A recovery is replacing the files, and the copy keeps its ID.
+            return lost
+    return replace(lost, cause=cause, moved_to=moved_to)
+
+
+def _as_record(disk: Disk, lost: LostVolume) -> RecordedCopy:
+    return RecordedCopy(
+        node_id=disk.node_id,
+        engine=disk.engine,
+        id=lost.copy_id,
+        is_adopted=lost.is_adopted,
+        starts=lost.starts,
+        handover=lost.handover,
+    )
 
 
 def _with_returned_slots(view: View, disk: Disk, volume: Volume) -> Volume:
@@ -162,19 +194,17 @@ def _with_returned_slots(view: View, disk: Disk, volume: Volume) -> Volume:
     returned = [
         lost
         for lost in volume.lost
-        if lost.location is not None and _is_on(disk, lost.location) and lost.copy_id == found.id
+        if lost.location is not None and _is_on(disk, lost.location)
+        if _is_current(found, _as_record(disk, lost))
     ]
     # Without an ID, the files are all that distinguishes the copy from a new volume.
     if not returned or (found.is_empty and not found.id) or _is_being_replaced(view, volume):
         return volume
     # A rename changes the slot's name, but not that in its location.
     places = (replace(at.location, service_name=at.service_name) for at in returned if at.location)
-    record = RecordedCopy(
-        node_id=disk.node_id, engine=disk.engine, id=found.id, is_adopted=returned[0].is_adopted
-    )
     lost = tuple(entry for entry in volume.lost if entry not in returned)
     volume = replace(volume, locations=(*volume.locations, *places), lost=lost)
-    return _with_record(volume, disk, record)
+    return _with_record(volume, disk, _as_record(disk, returned[0]))
 
 
 def _with_survivor(view: View, node: Node, disk: Disk, volume: Volume) -> Volume:
@@ -223,14 +253,16 @@ def _as_survivor(disk: Disk, copy: LocalCopy) -> Survivor:
         foreign_user=printable(copy.foreign_user[:DIRECTORY_LIMIT]),
         last_writer=writer,
         backup_ids=tuple(id_[:ID_LIMIT] for id_ in copy.backup_ids[-BACKUP_IDS_LIMIT:]),
+        starts=copy.starts,
+        handover=copy.handover,
     )
 
 
 def _with_current_causes(disk: Disk, volume: Volume) -> Volume:
     """Update the losses on a disk, where other files may have appeared or disappeared since."""
-    cause = _find_cause(disk, volume)
+    found = disk.copies.get(volume.name)
     lost = tuple(
-        replace(entry, cause=cause) if entry.location and _is_on(disk, entry.location) else entry
+        _with_cause(entry, found) if entry.location and _is_on(disk, entry.location) else entry
         for entry in volume.lost
     )
     return volume if lost == volume.lost or volume.lock else replace(volume, lost=lost)
@@ -251,15 +283,20 @@ def _describe(view: View, node: Node, disk: Disk, volume: Volume) -> RecordedCop
     if found is None:
         return None
     is_used = any(_is_on(disk, place) for place in volume.locations)
-    new = RecordedCopy(node_id=node.id, engine=disk.engine, id=found.id)
+    new = RecordedCopy(node_id=node.id, engine=disk.engine, id=found.id, handover=found.handover)
     is_unknown = record is not None and record.state is CopyState.UNKNOWN
     if is_used or (record is not None and record.is_adopted and not is_unknown):
         if record is None and not found.id:
             # The node may be creating the volume right now.
             return None
         new = replace(new, is_adopted=record is not None and (record.is_adopted or is_unknown))
+        if record is not None and not is_unknown:
+            handover = found.handover if found.is_superseded(record.handover) else record.handover
+            new = replace(new, starts=record.starts, handover=handover)
         if not found.live_directory:
-            return new
+            starts = found.starts or 0
+            is_due = starts > new.starts and not _is_starting(view, disk, volume)
+            return replace(new, starts=starts) if is_due else new
         directories = {"directory": found.directory, "live_directory": found.live_directory}
         new = replace(new, state=CopyState.DIVERGED, **directories)
         # A decision applies only to the directories for which it was made.
@@ -273,6 +310,20 @@ def _describe(view: View, node: Node, disk: Disk, volume: Volume) -> RecordedCop
         view, node, disk.engine, volume
     )
     return replace(new, state=CopyState.UNKNOWN) if is_stray else None
+
+
+def _is_starting(view: View, disk: Disk, volume: Volume) -> bool:
+    """Return whether a task is about to report its start, with which the record is updated."""
+    names = {place.service_name for place in volume.locations if _is_on(disk, place)}
+    services = filter(None, (view.named(Service, name) for name in names))
+    return any(
+        task.node_id == disk.node_id
+        and task.desired_state is DesiredState.RUNNING
+        and order(task.status.state) < order(TaskState.RUNNING)
+        and any((at.service_name, at.slot) == (service.name, task.slot) for at in volume.locations)
+        for service in services
+        for task in view.tasks_of_service(service.id)
+    )
 
 
 def _is_accounted_for(view: View, node: Node, engine: str, volume: Volume) -> bool:

@@ -68,7 +68,9 @@ class Dependencies:
             elif volume is None or not volume.is_located_on(node_id):
                 reported = self.find_reported(node_id, spec.task.engine, name)
                 if reported is not None and reported.id:
-                    copies.append(ExpectedCopy(name=name, id=reported.id))
+                    copies.append(
+                        ExpectedCopy(name=name, id=reported.id, handover=reported.handover)
+                    )
         for path in list_read_paths(spec):
             volume = self.view.named(Volume, path)
             expected = None if volume is None else expect_copy(volume, node_id, spec.task.engine)

@@ -233,13 +233,15 @@ def as_lost(volume: Volume, place: VolumeLocation, node_name: str) -> LostVolume
         node_name=node_name,
         copy_id="" if copy is None else copy.id,
         is_adopted=copy is not None and copy.is_adopted,
+        starts=0 if copy is None else copy.starts,
+        handover=None if copy is None else copy.handover,
         engine=place.engine,
     )
 
 
 def _without_node(lost: LostVolume) -> LostVolume:
     """Return a loss as it is once its node has left the cluster."""
-    return replace(lost, cause=LossCause.NODE, location=None)
+    return replace(lost, cause=LossCause.NODE, location=None, moved_to="")
 
 
 def only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocation]]:

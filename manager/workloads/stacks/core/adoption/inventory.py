@@ -47,7 +47,9 @@ class Inventory:
         for record in () if row is None else (c for c in row.copies if not c.is_unconfirmed):
             is_silent = (record.node_id, engine) not in self._survey.volumes
             if record.engine == engine and is_silent and record.node_id in self.nodes:
-                copies[record.node_id] = LocalCopy(name=name, engine=engine, id=record.id)
+                copies[record.node_id] = LocalCopy(
+                    name=name, engine=engine, id=record.id, handover=record.handover
+                )
         return {
             node_id: copy
             for node_id, copy in copies.items()

@@ -278,7 +278,13 @@ def with_adopted(row: Volume, service_name: str, item: Assignment) -> Volume:
     node_id, engine = item.node_id, item.copy.engine
     old = find_copy(row, node_id, engine)
     if old is None or old.state is CopyState.UNKNOWN:
-        record = RecordedCopy(node_id=node_id, engine=engine, id=item.copy.id, is_adopted=True)
+        record = RecordedCopy(
+            node_id=node_id,
+            engine=engine,
+            id=item.copy.id,
+            is_adopted=True,
+            handover=item.copy.handover,
+        )
         copies = (*(copy for copy in row.copies if copy is not old), record)
         row = replace(row, copies=copies, is_external=True)
     place = VolumeLocation(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import TaskId, VolumeId, replace
+from skep.domain.base import NodeId, TaskId, VolumeId, replace
 from skep.domain.release_digest import release_digest
 from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.nodes import Node, RemovedVolume
@@ -16,7 +16,7 @@ from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.maintenance import why_cleanup_waits
 from skep.manager.operations.recovery.core.api import resume_cluster
 from skep.manager.workloads.resources.core.find import find
-from tests.unit.manager.build import node
+from tests.unit.manager.build import node, task
 from tests.unit.manager.operations.recovery.test_recovery import RESUME, SERIES, VOLUME, WEB, save
 
 HELD = HeldTask(id=TaskId("t"), service_name="web", slot=1, release=release_digest(WEB.spec))
@@ -44,3 +44,11 @@ def test_resuming_follows_a_move_that_the_managers_have_lost() -> None:
     assert [place.node_id for place in find(tx, Volume, "data").locations] == ["n2"]
     assert not find(tx, Node, "n2").removed_volumes
     assert get_settings(tx).restored_at_ns == tx.now_ns, "later backups would be deleted"
+
+
+def test_resuming_names_a_late_node_if_its_slot_has_continued_elsewhere() -> None:
+    current = replace(task(), service_id=WEB.id, service_name="web", node_id=NodeId("n1"))
+    state = replace(STATE, tasks=(replace(HELD, created_at_ns=1 << 62),))
+    view = save(node(), node("n2", newer_state=state), WEB, VOLUME, current).tables
+    with pytest.raises(CallError, match="node n2 has another copy of volume data"):
+        resume_cluster(Transaction(view, 1), RESUME, str)

@@ -7,7 +7,14 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, VolumeId, replace
-from skep.domain.rows.copies import CopyReport, CopyWriter, LocalCopy, RecordedCopy, RetainedCopy
+from skep.domain.rows.copies import (
+    CopyReport,
+    CopyWriter,
+    Handover,
+    LocalCopy,
+    RecordedCopy,
+    RetainedCopy,
+)
 from skep.domain.rows.objects import Object, Volume
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
@@ -28,7 +35,7 @@ from tests.unit.manager.build import node
 from tests.unit.manager.operations.recovery import test_recovery as base
 from tests.unit.manager.operations.recovery.test_recovery import WEB, advance, describe, get_step
 
-RECORD = RecordedCopy(node_id=NodeId("n1"), engine="process", id="c1")
+RECORD = RecordedCopy(node_id=NodeId("n1"), engine="process", id="c1", starts=2)
 VOLUME = replace(base.VOLUME, copies=(RECORD,))
 BACKUP = replace(base.BACKUP, snapshot_id="snap", copy_id="c1")
 WRITER = CopyWriter(service_id=WEB.id, service_name="web", revision=1)
@@ -69,6 +76,8 @@ def test_the_copy_that_the_backup_came_from_is_used(name: str, destination: obje
         ({"last_writer": replace(WRITER, revision=2)}, "state does not know"),
         ({"last_writer": replace(WRITER, service_id=ServiceId("new"))}, "state does not know"),
         ({"foreign_user": "web.1.old"}, "container web.1.old is using it"),
+        ({"handover": Handover(at_ns=1, node_name="n2")}, "later moved to node n2"),
+        ({"starts": 1}, "reverted to an earlier state"),
         ({"id": "other"}, "not the copy that the cluster had recorded"),
     ],
 )
@@ -138,6 +147,15 @@ def test_a_copy_that_is_too_late_is_reported() -> None:
     report(tx, "n1")
     (warning,) = list_bypassed_copies(tx)
     assert "node n1 has the original copy of volume data" in warning
+
+
+def test_the_late_target_of_a_move_is_reported() -> None:
+    tx = restore(destination=None)
+    report(tx, "n1", replace(COPY, handover=Handover(at_ns=1, node_name="n2")))
+    resolve_loss(tx, find(tx, Volume, "data"), node())
+    report(tx, "n2", replace(COPY, id="c2"))
+    (warning,) = list_bypassed_copies(tx)
+    assert "node n2 has another copy of volume data" in warning
 
 
 def test_one_survivor_makes_the_recovery_wait_for_other_machines() -> None:

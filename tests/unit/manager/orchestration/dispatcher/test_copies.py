@@ -7,10 +7,17 @@ import asyncio
 import pytest
 
 from skep.domain.base import NodeId, VolumeId, replace
-from skep.domain.messages.session import LeaderMessage, VolumeDeleted, WorkerMessage
+from skep.domain.messages.session import (
+    LeaderMessage,
+    StatusBatch,
+    TaskReport,
+    VolumeDeleted,
+    WorkerMessage,
+)
 from skep.domain.rows.copies import CopyReport, ExpectedCopy, LocalCopy
 from skep.domain.rows.nodes import RemovedVolume
-from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.domain.rows.objects import Task, TaskStatus, Volume, VolumeLocation
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.database.raft.core.model import ProposalUnknown
@@ -34,8 +41,8 @@ async def connect(setup: Setup) -> FakeStream:
     return stream
 
 
-async def report(stream: FakeStream, copy_id: str) -> None:
-    copies = (LocalCopy(name="data", engine=ENGINE, id=copy_id),)
+async def report(stream: FakeStream, copy_id: str, starts: int | None = None) -> None:
+    copies = (LocalCopy(name="data", engine=ENGINE, id=copy_id, starts=starts),)
     stream.deliver(WorkerMessage(copies=CopyReport(engine=ENGINE, copies=copies)))
     await asyncio.sleep(0.1)
 
@@ -84,6 +91,27 @@ def test_a_repeated_report_writes_nothing() -> None:
         version = setup.store.version
         await report(stream, "x")
         assert setup.store.version == version
+
+    with_setup(body)
+
+
+@pytest.mark.parametrize("is_report_first", [True, False])
+def test_a_start_is_recorded_with_its_status_if_possible(is_report_first: bool) -> None:
+    async def body(setup: Setup) -> None:
+        stream = await connect(setup)
+        await place(setup)
+        await report(stream, "x", 0)
+        if is_report_first:
+            await report(stream, "x", 1)
+        status = TaskStatus(state=TaskState.RUNNING, counter=1)
+        batch = StatusBatch(number=1, reports=(TaskReport(task_id=task().id, status=status),))
+        stream.deliver(WorkerMessage(statuses=batch))
+        await asyncio.sleep(0.5)
+        await report(stream, "x", 1)
+        (volume,) = setup.store.tables.all(Volume)
+        assert [copy.starts for copy in volume.copies] == [1]
+        (row,) = setup.store.tables.all(Task)
+        assert (volume.version == row.version) is is_report_first
 
     with_setup(body)
 

@@ -87,9 +87,10 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "LocalCopy": {
         MATCHED: "name engine backup_ids",
         BOUNDED: "id foreign_user directory live_directory",
-        SCALAR: "is_empty is_live_empty is_remote is_adopted",
-        NESTED: "last_writer",
+        SCALAR: "is_empty is_live_empty is_remote is_adopted starts",
+        NESTED: "last_writer handover",
     },
+    "Handover": {SCALAR: "at_ns", BOUNDED: "node_name"},
     "CopyWriter": {MATCHED: "service_id revision", BOUNDED: "service_name image"},
     "RegisterRequest": {
         MATCHED: "format cluster_id node_id highest_term managers",
