@@ -517,7 +517,11 @@ ABLATIONS = {
     "shared volumes": Ablation(storage.shared, "files", range(5), ("reader.1 is placed on",)),
     # A node must delete a removed volume before it gets a task with a new volume of that name.
     "removed volumes first": Ablation(
-        storage.removed_first, "removed-volumes", range(5), ("a removed volume", "a newer volume")
+        # The task then waits for a new copy, and the deletion of the old one waits for the task.
+        storage.removed_first,
+        "removed-volumes",
+        range(5),
+        ("all services converge",),
     ),
     # A removed volume is deleted only after its last task has exited.
     "removed volumes last": Ablation(
