@@ -108,8 +108,8 @@ class CopyTracker:
                 self._compare_volume(row)
             elif type(row) is Task and type(change.old) is Task:
                 # The report may have arrived while the status was being committed.
-                for node_id, volume in _list_started(self._store.tables, change.old, row):
-                    self._due.setdefault(volume.name, {}).setdefault(node_id, set())
+                for node_id, used in _list_started(self._store.tables, change.old, row):
+                    self._due.setdefault(used.name, {}).setdefault(node_id, set())
                     self.write_due()
             elif type(row) is Node and type(change.old) is Node:
                 self._drop_deleted(row, change.old)
