@@ -85,3 +85,47 @@ def test_merged_relative_mounts_with_the_documented_commands(machines: Cluster) 
     project.skep("service", "recover", "store_db", "--backup", good["id"], "--allow-empty", "-y")
     check_data()
     assert shell("ls /etc/nginx") == "", "the image has populated a restored volume"
+
+
+def test_dump_that_is_assigned_to_the_wrong_mount(machines: Cluster) -> None:
+    load_image(machines)
+    data = "/var/lib/postgresql/data"
+    project = machines.project("wrong", {})
+
+    def deploy(selected: str) -> None:
+        restore = f"echo loading > /logs/log\n{COMMANDS['restore']}"
+        database = {
+            "image": "postgres:17",
+            "volumes": ["data:/var/lib/postgresql", "logs:/logs"],
+            "environment": {"POSTGRES_PASSWORD": "x"},
+            "healthcheck": DATABASE["healthcheck"],
+            "deploy": DATABASE["deploy"],
+            "x-backup": {**COMMANDS, "restore": restore, "volumes": [selected]},
+        }
+        stack = {"services": {"db": database}, "volumes": {"data": {}, "logs": {}}}
+        project.write({"compose.yml": json.dumps(stack)})
+        project.skep("deploy")
+
+    def query(sql: str) -> str:
+        psql = ("psql", "-U", "postgres", "-Atc", sql)
+        return project.skep("exec", "wrong_db.1", "--", *psql).strip()
+
+    # The image declares a volume below the selected mount.
+    deploy("data")
+    query("create table orders as select generate_series(1, 50000) as id")
+    assert f"set x-backup.volumes to [{data}]" in project.skep("backup", "run", "wrong_data")
+    deploy(data)
+    (volume,) = (row["name"] for row in project.rows("volume", "ls") if "wrong_db_" in row["name"])
+    project.skep("backup", "run", volume)
+    query("delete from orders")
+    project.skep("backup", "restore", volume, "-y")
+    assert query("select count(*) from orders") == "50000"
+
+    # The selected mount receives only a log.
+    deploy("logs")
+    project.skep("exec", "wrong_db.1", "--", "sh", "-c", "echo earlier > /logs/log")
+    project.skep("backup", "run", "wrong_logs")
+    output = project.skep("backup", "restore", "wrong_logs", "-y", codes=(5,))
+    assert data in output.partition("was written to")[2]
+    project.skep("service", "wait", "wrong_db")
+    assert project.skep("exec", "wrong_db.1", "--", "cat", "/logs/log").strip() == "earlier"

@@ -64,6 +64,7 @@ _ACCESS: Mapping[enum.Enum, Access] = {
     BackupAction.SWAP: Access.REPLACE,
     BackupAction.LOAD_DUMP: Access.LOAD,
     BackupAction.IMPORT_DUMP: Access.LOAD,
+    BackupAction.CHECK_LOAD: Access.NONE,
     BackupAction.COMMIT: Access.NONE,
     BackupAction.REVERT: Access.REVERT,
     BackupAction.LIST_RETAINED: Access.NONE,

@@ -44,6 +44,7 @@ _ACTIONS = {
     OperationPhase.STAGING: BackupAction.STAGE,
     OperationPhase.SWAPPING: BackupAction.SWAP,
     OperationPhase.LOADING: BackupAction.LOAD_DUMP,
+    OperationPhase.FLUSHING: BackupAction.CHECK_LOAD,
     OperationPhase.COMMITTING: BackupAction.COMMIT,
     OperationPhase.REVERTING: BackupAction.REVERT,
 }
@@ -141,6 +142,10 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         )
     if action is BackupAction.SWAP:
         job = replace(job, mounted_paths=list_mounted_paths(view, part))
+    if action is BackupAction.CHECK_LOAD:
+        path = part.dumps[restore.dump_index].path if part.dumps else ""
+        others = {*list_mounted_paths(view, part), *(dump.path for dump in part.dumps)} - {path}
+        job = replace(job, emptied_paths=(path,), mounted_paths=tuple(sorted(others)))
     if is_load:
         task, is_confined = _get_task(view, restore)
         job = replace(job, task_id=task.id, command=restore.load_command, is_confined=is_confined)

@@ -68,6 +68,8 @@ class BackupAction(enum.Enum):
     """Send the retained copy as a tar archive."""
     DELETE_RETAINED = "delete-retained"
     """Delete the retained copy, if it exists."""
+    CHECK_LOAD = "check-load"
+    """Fail unless the path in `emptied_paths` has data, not counting that in `mounted_paths`."""
 
     @property
     def is_staging(self) -> bool:
@@ -111,7 +113,9 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     kept_paths: tuple[str, ...] = ()
     """For SAVE_FILES, the entries of those directories that are saved nevertheless."""
     mounted_paths: tuple[str, ...] = ()
-    """For SWAP, the paths that must not be seeded or populated, even if they are empty."""
+    """For SWAP, the paths that must not be seeded or populated, even if they are empty. For
+    CHECK_LOAD, the paths whose content has another source than the dump.
+    """
     expects_files: bool = False
     """For SAVE_FILES, whether an empty volume is an error, because it used to have files."""
     is_dump: bool = False

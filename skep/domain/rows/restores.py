@@ -116,6 +116,8 @@ class Restore(Struct, frozen=True, kw_only=True):
 
     If any remain at the end, the previous files never expire.
     """
+    is_load_checked: bool = False
+    """Whether the node has found data in the mount of the current dump, after its run exited."""
 
     @property
     def discards_previous(self) -> bool:

@@ -9,9 +9,17 @@ import pytest
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.rows.backups import Backup, BackupKind, SavedDump
 from skep.domain.rows.objects import Service
+from skep.errors import Code
 from skep.manager.operations.restores import jobs
 from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import STACK, fail, kill_database_node, nodes, succeed  # noqa: F401 - a fixture
+from tests.unit.cli.test_backup_restore import (
+    STACK,
+    Nodes,
+    fail,
+    kill_database_node,
+    nodes,  # noqa: F401 - a fixture
+    succeed,
+)
 
 MIXED = """\
 services:
@@ -52,16 +60,32 @@ def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, nam
         if job.action is BackupAction.LOAD_DUMP:
             (run,) = (s for s in shell.cluster.all(Service) if s.one_off and not s.is_removing)
             mounts = [(m.source, m.is_read_only) for m in run.spec.task.run.mounts]
-            steps.append((job.snapshot_id[0], job.command.split()[-1], mounts))
+            (command,) = (line for line in job.command.splitlines() if line.startswith("load "))
+            steps.append((job.snapshot_id[0], command, mounts, "written to /logs" in job.command))
+        if job.action is BackupAction.CHECK_LOAD:
+            steps.append((job.emptied_paths, job.mounted_paths))
         return BackupResult()
 
     with mock.patch.object(jobs, "run_job", run_job):
         succeed(shell, "backup restore shop_data -y")
     assert steps == [
         ("0", ("cache", "pg")),
-        ("1", "cache", [("shop_data", False)]),
-        ("2", "pg", [("shop_data", False), ("", False), ("shop_conf", True)]),
+        ("1", "load cache", [("shop_data", False)], False),
+        (("cache",), ("", "pg")),
+        ("2", "load pg", [("shop_data", False), ("", False), ("shop_conf", True)], True),
+        (("pg",), ("", "cache")),
     ]
+
+
+@pytest.mark.parametrize("line", ["restore shop_data -y", "verify shop_data"])
+def test_dump_that_leaves_its_mount_empty_is_reverted(
+    shell: Shell,
+    nodes: Nodes,  # noqa: F811 - the fixture
+    line: str,
+) -> None:
+    nodes.failing = {"check-load": Code.FAILED_PRECONDITION}
+    assert "the disk failed" in fail(shell, f"backup {line} --backup dump")
+    assert nodes.actions == ["stage", "swap", "load-dump", "check-load", "revert"]
 
 
 def test_dump_is_rejected_if_no_service_mounts_its_path(shell: Shell) -> None:

@@ -94,6 +94,8 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
         case BackupAction.SWAP:
             workspace.swap(job.operation_id)
             trees.record_restored(Path(request.location.source.device), job.mounted_paths)
+        case BackupAction.CHECK_LOAD:
+            incoming.check_load(job, workspace)
         case BackupAction.COMMIT:
             workspace.commit(job.operation_id, retain=job.retain)
             return _describe_retained(workspace, job.operation_id)

@@ -11,7 +11,7 @@ from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.errors import Rejected
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
-from skep.worker.backups.adapters import files, tarballs
+from skep.worker.backups.adapters import files, omissions, tarballs
 from skep.worker.backups.adapters.protocol import HelperRequest
 from skep.worker.backups.adapters.retained import KEPT
 from skep.worker.backups.adapters.staging import Workspace
@@ -80,6 +80,20 @@ def stage(request: HelperRequest, workspace: Workspace, archive: Iterable[bytes]
         with contextlib.suppress(OSError):
             workspace.revert(job.operation_id)
         raise
+
+
+def check_load(job: BackupJob, workspace: Workspace) -> None:
+    """Raise Rejected if loading a dump has left the mount that it stands for without data."""
+    (path,) = job.emptied_paths
+    # The files of a rootless container may belong to other users.
+    with contextlib.suppress(PermissionError):
+        with contextlib.suppress(FileNotFoundError):
+            if omissions.has_data(workspace.open_volume(), path, job.mounted_paths):
+                return
+        raise Rejected(
+            f"the restore command wrote no data to {repr(path) if path else 'it'}; mount a named "
+            "volume where the service stores the dumped data, and select it with x-backup.volumes"
+        )
 
 
 def _write(

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import posixpath
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from skep.domain.messages.backups import BackupJob
 from skep.errors import Rejected
-from skep.runtime.beneath import open_beneath
+from skep.runtime.beneath import open_beneath, walk_beneath
+from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
 
 
 def is_omitted(job: BackupJob, path: str) -> bool:
@@ -56,6 +58,24 @@ def truncate_files(job: BackupJob, directory: str) -> None:
         with contextlib.suppress(FileNotFoundError), _open_parent(directory, path) as entry:
             if stat.S_ISREG(os.lstat(entry).st_mode):
                 os.close(os.open(entry, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW | os.O_NONBLOCK))
+
+
+def has_data(directory: str, path: str, ignored: Collection[str]) -> bool:
+    """Return whether a path is or may contain a file that is not empty, outside `ignored`."""
+    with _open_parent(directory, path or ".") as entry:
+        if not stat.S_ISDIR((status := os.lstat(entry)).st_mode):
+            return status.st_size > 0
+
+    def is_excluded(name: str) -> bool:
+        return posixpath.join(path, name) in (*ignored, RESTORE_WORKSPACE)
+
+    with open_beneath(directory, path) as opened:
+        for parent_fd, name, status in walk_beneath(opened, is_excluded):
+            if stat.S_ISREG(status.st_mode) and status.st_size:
+                return True
+            if stat.S_ISDIR(status.st_mode) and not os.access(name, os.R_OK, dir_fd=parent_fd):
+                return True
+    return False
 
 
 @contextlib.contextmanager

@@ -155,6 +155,8 @@ def _find_volume_problem(view: View, spec: ServiceSpec, backup: BackupSpec) -> s
         return f"it has no writable volume for its data; {advice}"
     for target in targets:
         if target not in volumes:
+            if backup.dump:
+                advice += ", and selecting another volume would not restore the dump's data"
             return f"x-backup.volumes lists {target[:200]}, which is not a volume; {advice}"
         if backup.dump and target not in writable:
             return f"a dump cannot be restored into {target}, which is mounted read-only"
@@ -232,4 +234,7 @@ def _list_bind_warnings(view: View, spec: ServiceSpec) -> Iterator[str]:
             and storage.is_writable
             and not storage.is_behind_volume
         ):
-            yield f"{spec.name}: the bind mount {storage.name} is not backed up; use a named volume"
+            advice = "use a named volume"
+            if spec.backup is not None and spec.backup.dump:
+                advice = f"if the dumped data is stored there, {dumps.MOVE_TO_VOLUME}"
+            yield f"{spec.name}: the bind mount {storage.name} is not backed up; {advice}"

@@ -7,6 +7,7 @@ stands for, it stands for none.
 
 from __future__ import annotations
 
+import itertools
 import posixpath
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import named_targets, normalize_path, writable_storage_of
 
+MOVE_TO_VOLUME = "move the data to a named volume, because a dump cannot be restored anywhere else"
 MOUNTS_LIMIT = 32
 """Maximum number of mounts that a backup records."""
 
@@ -56,7 +58,8 @@ def get_path(mount: Mount) -> str:
 def list_dump_mounts(spec: ServiceSpec, retained: Iterable[str] = ()) -> list[Mount]:
     """Return the distinct mounts that a service's dump may stand for.
 
-    `retained` has the targets of its retained anonymous volumes, which its image may declare.
+    `retained` has the targets of its retained anonymous volumes, which its image may declare. If
+    the image declares one below a selected mount, that is where it keeps its data.
     """
     if spec.backup is None or not spec.backup.dump:
         return []
@@ -64,6 +67,8 @@ def list_dump_mounts(spec: ServiceSpec, retained: Iterable[str] = ()) -> list[Mo
     anonymous = sorted(set(retained) - named_targets(spec))
     mounts += (Mount(kind=MountKind.VOLUME, target=target) for target in anonymous)
     targets = set(map(normalize_path, spec.backup.volumes))
+    declared = set(anonymous) - {normalize_path(mount.target) for mount in spec.task.run.mounts}
+    targets |= {inner for inner in declared for outer in targets if _is_below(inner, outer)}
     distinct = {
         (mount.source or normalize_path(mount.target), get_path(mount)): mount
         for mount in mounts
@@ -75,10 +80,17 @@ def list_dump_mounts(spec: ServiceSpec, retained: Iterable[str] = ()) -> list[Mo
 def describe_ambiguity(mounts: Sequence[Mount]) -> str:
     """Return the error for a dump that may stand for several mounts."""
     targets = ", ".join(mount.target[:100] for mount in mounts[:5])
-    return (
-        f"a dump stands for one mount, but there are several ({targets}); select one with "
-        "x-backup.volumes"
-    )
+    problem = f"a dump stands for one mount, but there are several ({targets})"
+    for inner, outer in itertools.permutations(mounts, 2):
+        if not inner.source and _is_below(inner.target, outer.target):
+            return (
+                f"{problem}; {inner.target[:100]} is a separate volume, so if the data is there, "
+                f"set x-backup.volumes to [{inner.target[:100]}]"
+            )
+    advice = "select one with x-backup.volumes: the one in which the dumped data is stored"
+    if any(mount.kind is MountKind.BIND for mount in mounts):
+        advice += f"; if that is a bind mount, {MOVE_TO_VOLUME}"
+    return f"{problem}; {advice}"
 
 
 def describe_fallback(service: str, reason: str) -> str:
@@ -157,6 +169,10 @@ def _climb(path: str, is_end: Callable[[str], bool]) -> list[str]:
     while chain[-1] and not (len(chain) > 1 and is_end(chain[-1])):
         chain.append(posixpath.dirname(chain[-1]))
     return chain
+
+
+def _is_below(inner: str, outer: str) -> bool:
+    return normalize_path(inner).startswith(f"{normalize_path(outer)}/")
 
 
 def _sort(paths: Collection[str]) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.restores import Restore, RestorePart
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DOCKER, Placement, Resources, RunSpec, TaskSpec
 from skep.domain.storage import normalize_path
 from skep.manager.database.rpc.errors import failed_precondition
@@ -24,6 +24,7 @@ from skep.manager.operations.restores.core.mounts import (
     find_service,
     select_mounts,
 )
+from skep.manager.operations.restores.core.scratch import watch_scratch
 from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.checks import mark_removed
@@ -32,6 +33,8 @@ from skep.manager.workloads.stacks.core.oneoffs import create_run
 
 # A database has much more to write after a bulk load than at an ordinary stop.
 MIN_STOP_GRACE_NS = 60 * SECOND_NS
+# The exit code of a task that did not stop within its grace period.
+KILLED = 137
 
 _IDLE = ("/bin/sh", "-c", "trap 'exit 0' TERM; while :; do sleep 1; done")
 
@@ -75,7 +78,7 @@ def _get_load_command(service: Service, part: RestorePart) -> str:
             f"{part.source} is a dump, but service {spec.name} has no command that loads "
             "it; set x-backup.restore and deploy the stack"
         )
-    return (WAIT_FOR_SERVER if spec.task.engine == DOCKER else "") + spec.backup.restore
+    return spec.backup.restore
 
 
 def start_run(step: Step[Restore], part: RestorePart, dump_index: int = 0) -> None:
@@ -104,7 +107,10 @@ def start_run(step: Step[Restore], part: RestorePart, dump_index: int = 0) -> No
     if part.is_dump:
         path = part.dumps[dump_index].path if part.dumps else None
         own = (m for m in mounts if m.source == part.volume and path in (None, get_path(m)))
-        check_dump_mount(tx, parent, part, {normalize_path(mount.target) for mount in own})
+        targets = {normalize_path(mount.target) for mount in own}
+        check_dump_mount(tx, parent, part, targets)
+        if isolated.engine == DOCKER:
+            command = WAIT_FOR_SERVER + watch_scratch(command, targets, mounts, part.size_bytes)
     isolated = replace(isolated, run=replace(isolated.run, mounts=mounts))
     spec = replace(run.service.spec, task=isolated)
     one_off = replace(run.one_off, restore_id=step.id)
@@ -116,7 +122,7 @@ def start_run(step: Step[Restore], part: RestorePart, dump_index: int = 0) -> No
     tx.caller = attempt.caller
     tx.merge(attempt)
     step.update(run_id=run.service.id, load_command=command, is_load_started=False)
-    step.update(dump_index=dump_index)
+    step.update(dump_index=dump_index, is_load_checked=False)
 
 
 def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestorePart) -> TaskSpec:
@@ -141,6 +147,24 @@ def stop_run(tx: Transaction, restore: Restore) -> bool:
     if task is not None and task.is_wanted:
         tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
     return task is None or task.is_terminal or task.node_id is None
+
+
+def has_exited_cleanly(task: Task | None) -> bool:
+    """Return whether the task of a run has had the time to write all of its data."""
+    return (
+        task is not None
+        and task.status.state in (TaskState.SHUTDOWN, TaskState.COMPLETE)
+        and task.status.exit_code != KILLED
+    )
+
+
+def needs_load_check(view: View, restore: Restore) -> bool:
+    """Return whether the node must now look for the data of the dump that a run has loaded.
+
+    It cannot look earlier, because some databases write their files only when they exit.
+    """
+    is_pending = restore.parts[restore.part_index].is_dump and not restore.is_load_checked
+    return is_pending and has_exited_cleanly(get_task(view, restore))
 
 
 def remove_run(tx: Transaction, restore: Restore) -> None:

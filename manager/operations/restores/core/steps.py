@@ -16,7 +16,6 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.restores import Restore, RestoreTarget
-from skep.domain.rows.states import TaskState
 from skep.explain.operations import describe_wait
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
@@ -48,8 +47,6 @@ a dump or executes a check. A failure before COMMITTING leads to REVERTING.
 
 # How long services may take to stop, and a run may take to pull its image and become healthy.
 WAIT_LIMIT_NS = 900 * SECOND_NS
-# The exit code of a task that did not stop within its grace period.
-KILLED = 137
 # Concurrent downloads per node. Each restic process takes about 100 MB of memory.
 DOWNLOADS_LIMIT = 2
 # How long a phase that waits for tasks checks them frequently.
@@ -105,6 +102,7 @@ def find_job(step: Step[Restore]) -> Work | None:
     if phase is OperationPhase.STAGING and not _can_download(step):
         return None
     is_command = phase in (OperationPhase.LOADING, OperationPhase.CHECKING)
+    is_command |= phase is OperationPhase.FLUSHING and runs.needs_load_check(step.tx, restore)
     if is_command or (phase in _FILE_PHASES and _has_parts_left(restore)):
         return Work(phase, restore.part_index)
     return None
@@ -143,6 +141,8 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
             parts[index] = replace(parts[index], discards_previous=True)
         step.update(parts=tuple(parts), part_index=index + 1)
         _wait(step, None)
+    elif step.phase is OperationPhase.FLUSHING:
+        step.update(is_load_checked=True)
     elif step.phase is OperationPhase.LOADING and restore.check and not restore.has_dumps_left:
         enter(step, OperationPhase.CHECKING, restore.part_index)
     else:
@@ -326,16 +326,14 @@ def _await_flush(step: Step[Restore]) -> None:
         subject = f"the temporary task of {name}"
         _wait(step, OperationWait(reason=WaitReason.TASK_EXIT, subject=subject))
         return
-    is_clean = (
-        task is not None
-        and task.status.state in (TaskState.SHUTDOWN, TaskState.COMPLETE)
-        and task.status.exit_code != KILLED
-    )
-    if not is_clean and restore.target is not RestoreTarget.SCRATCH:
+    if not runs.has_exited_cleanly(task) and restore.target is not RestoreTarget.SCRATCH:
         raise failed_precondition(
             f"{name} did not shut down cleanly after loading the dump, so the data may be "
             "incomplete; check its stop_signal and stop_grace_period"
         )
+    if runs.needs_load_check(tx, restore):
+        _await_job(step)
+        return
     runs.remove_run(tx, restore)
     if restore.has_dumps_left:
         runs.start_run(step, restore.parts[restore.part_index], restore.dump_index + 1)

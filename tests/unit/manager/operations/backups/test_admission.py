@@ -50,6 +50,8 @@ def database(*mounts: Mount, policy: BackupPolicy = DAILY, **settings: Any) -> S
         (database(BIND), "bind mounts are not backed up"),
         (database(DATA, BIND, volumes=("/files",)), "/files, which is not a volume"),
         (database(DATA, LOGS, dump="a", restore="b"), "select one"),
+        (database(BIND, LOGS, dump="a", restore="b"), "if that is a bind mount, move the data"),
+        (database(BIND, LOGS, dump="a", restore="b", volumes=("/files",)), "would not restore"),
         (database(DATA, policy=BackupPolicy(destination="typo")), "'typo' not found"),
         (database(DATA, policy=BackupPolicy(destination="vault")), "restricted"),
     ],

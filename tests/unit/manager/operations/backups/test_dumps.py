@@ -112,6 +112,19 @@ async def test_dump_does_not_stand_for_a_volume_of_the_image_too(leader: Leader)
 
 
 @with_leader
+async def test_dump_does_not_stand_for_a_mount_above_a_volume_of_the_image(leader: Leader) -> None:
+    mount = AnonymousMount(target="/data/pg", services=("db",), slot=1)
+    await leader.put(volume(("db", 1, "n1"), name="image", anonymous=mount))
+    await leader.configure(policy=SPEC.policy)
+    for target, dumped in (("/data", []), ("/data/pg", ["image"])):
+        row, revision, task = database(replace(DUMP, volumes=(target,)))
+        await leader.put(row, revision, replace(task, volumes=(("/data/pg", "image"),)))
+        await leader.back_up()
+        assert [job.volume for job in leader.backend.jobs if job.command] == dumped
+        assert ("x-backup.volumes to [/data/pg]" in leader.health.anomaly) is not bool(dumped)
+
+
+@with_leader
 async def test_mounts_of_the_running_revision_decide(leader: Leader) -> None:
     await leader.put(*database(DUMP, mount=part("pg")))
     for mount in (MOUNT, replace(MOUNT, source="other")):
