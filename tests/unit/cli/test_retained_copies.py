@@ -111,6 +111,18 @@ def test_records_follow_the_disk(shell: Shell) -> None:
     assert found == replace(known, id="unknown", size_bytes=7)
 
 
+def test_pruned_old_copy_is_no_longer_listed(shell: Shell) -> None:
+    volume = get_volume(shell)
+    other = next(node for node in shell.cluster.all(Node) if not volume.is_located_on(node.id))
+    copies = (RetainedCopy(node_id=other.id, engine="docker", retained_at_ns=0, size_bytes=5),)
+    shell.cluster.put(volume, retained_copies=copies)
+    assert "old copy" in succeed(shell, "volume ls")
+    store = retention.Store(other.id, "docker", copies)
+    pruned = retention.apply_listing(get_volume(shell), store, (), 1)
+    shell.cluster.put(get_volume(shell), retained_copies=pruned.retained_copies)
+    assert "old copy" not in succeed(shell, "volume ls")
+
+
 def test_nodes_are_searched_for_copies_after_a_cluster_restore(shell: Shell) -> None:
     def list_nodes() -> list[str]:
         stores: list[retention.Store] = []
