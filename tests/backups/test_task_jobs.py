@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction, BackupJob, Repository
 from skep.errors import Rejected
 from skep.restic.errors import ResticError
@@ -19,6 +20,7 @@ from skep.worker.backups.adapters.jobs import BackupJobs
 from skep.worker.backups.adapters.location import VolumeLocator
 from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.storage import Storage
+from skep.worker.storage.core.copies import ForeignMount
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.backups.node import repository as repository
 from tests.backups.node import version as version
@@ -117,5 +119,27 @@ def test_docker_volume(repository: Repository, docker: Dockerd, tmp_path: Path) 
             assert file.read_text() == "saved"
             await engine.remove_volume("files")
             assert not file.parents[1].exists()
+
+    asyncio.run(body())
+
+
+def test_foreign_mounts(docker: Dockerd, tmp_path: Path) -> None:
+    async def body() -> None:
+        async with bench(tmp_path, docker) as harness:
+            await harness.run("t1", "sleep", "1000")
+            image = docker.containers()[0]["Image"]
+            for name, bind in (("writer", "aa:/a"), ("reader", "bb:/b:ro"), ("created", "aa:/a")):
+                host = {"Binds": [bind], "NetworkMode": "none"}
+                config = {"Image": image, "Cmd": ["sleep", "1000"], "HostConfig": host}
+                docker.call("POST", f"/containers/create?name={name}", config)
+                if name != "created":
+                    docker.call("POST", f"/containers/{name}/start")
+            writer, reader = (
+                ForeignMount(volume=name, directory=f"{docker.data}/volumes/{name}/_data")
+                for name in ("aa", "bb")
+            )
+            list_mounts = harness.engine.volumes.list_foreign_mounts
+            assert set(await list_mounts(())) == {writer, replace(reader, is_writable=False)}
+            assert await list_mounts(("aa", "missing")) == [writer]
 
     asyncio.run(body())

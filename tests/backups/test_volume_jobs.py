@@ -165,7 +165,7 @@ def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
         before, snapshot_id = describe_tree(node.volume), node.save()
         with pytest.raises(Rejected, match=r"not enough space.* required.*--no-retain"):
             node.restore(snapshot_id)
-        with pytest.raises(Rejected, match="its files have survived"):
+        with pytest.raises(Rejected, match="it already has files"):
             node.restore(snapshot_id, requires_empty=True)
         assert describe_tree(node.volume) == before
         assert os.listdir(node.volume.parent) == ["files"]

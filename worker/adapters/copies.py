@@ -18,7 +18,7 @@ from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.storage.adapters import markers, places
 from skep.worker.storage.adapters.directories import MARKER, marker_name
-from skep.worker.storage.core.copies import FoundCopy, KnownCopy, Marker, is_volatile
+from skep.worker.storage.core.copies import ForeignMount, FoundCopy, KnownCopy, Marker, is_volatile
 
 T = TypeVar("T")
 
@@ -32,6 +32,9 @@ class EngineVolumes(Protocol):
 
     async def find(self, names: Collection[str], *, is_complete: bool) -> Sequence[FoundCopy]:
         """Return what the engine knows about the volumes that `CopyStore.scan` selects."""
+
+    async def list_foreign_mounts(self, volumes: Collection[str]) -> Sequence[ForeignMount]:
+        """See `CopyStore.list_foreign_mounts`."""
 
     async def create(self, mount: Mount) -> None:
         """Create a volume if it does not exist."""
@@ -67,6 +70,12 @@ class DiskCopies:
         elif names or is_complete:
             listed += await self._volumes.find(names, is_complete=is_complete)
         return await self._inspect_all(listed)
+
+    async def list_foreign_mounts(self, volumes: Collection[str] = ()) -> Sequence[ForeignMount]:
+        """See `CopyStore.list_foreign_mounts`."""
+        if isinstance(self._volumes, Path):
+            return ()
+        return await self._volumes.list_foreign_mounts(volumes)
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
         """See `CopyStore.inspect`."""

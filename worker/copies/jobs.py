@@ -28,30 +28,14 @@ from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import is_directory_volume, normalize_path
 from skep.errors import Rejected, Retryable
+from skep.worker.copies.access import Access, CopyJob, mark_after, mark_before
 from skep.worker.copies.inventory import Inventory
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.core import copies as rules
-from skep.worker.storage.core.copies import BACKUP_IDS_LIMIT, Marker, ReplacedFiles
 
 log = logging.getLogger(__name__)
 
 Delete = Callable[[RemovedVolume], Awaitable[None]]
-
-
-class Access(enum.Enum):
-    """What a job does with a copy."""
-
-    READ = "read"
-    DUMP = "dump"
-    """It reads through a task, which sees the latest writes even if the directory is stale."""
-    LOAD = "load"
-    """It writes through a task."""
-    STAGE = "stage"
-    """It creates a missing volume, and leaves existing files alone."""
-    REPLACE = "replace"
-    REVERT = "revert"
-    NONE = "none"
-    """It uses only what operations have left next to the copy, so any copy will do."""
 
 
 _ACCESS: Mapping[enum.Enum, Access] = {
@@ -79,24 +63,7 @@ _ACCESS: Mapping[enum.Enum, Access] = {
     TransferStep.SEND: Access.READ,
     TransferStep.RECEIVE: Access.REPLACE,
 }
-
-
-@dataclass(frozen=True)
-class _Job:
-    """The parts of a `BackupJob` or a `VolumeJob` that concern its copy."""
-
-    access: Access
-    mount: Mount
-    engine: str
-    expected: ExpectedCopy | None
-    is_confined: bool
-    operation_id: str = ""
-    restored_ids: tuple[str, ...] = ()
-    """The snapshots that the copy holds once the job has succeeded."""
-    has_result: bool = False
-    """Whether the last output is a `BackupResult`."""
-    is_handover: bool = False
-    """Whether the job sends the final pass of a move."""
+_RELAYS = (BackupAction.EXPORT_DUMP, BackupAction.IMPORT_DUMP, BackupAction.EXPORT_RETAINED)
 
 
 class CheckedJobs:
@@ -116,6 +83,10 @@ class CheckedJobs:
         if isinstance(job, StoreJob):
             return await start(job)
         access = _ACCESS[job.action]
+        if job.action is BackupAction.EXPORT_RETAINED and job.is_confined and not job.retained_id:
+            # Other files may have taken the name of an old copy.
+            access = Access.READ
+        is_replacing = access in (Access.STAGE, Access.REPLACE)
         if access is Access.STAGE:
             self._staged[job.volume] = job.operation_id, job.snapshot_id
         operation_id, staged_id = self._staged.get(job.volume, ("", ""))
@@ -124,7 +95,7 @@ class CheckedJobs:
             restored.append(job.snapshot_id)
         elif job.action is not BackupAction.SWAP or job.is_dump:
             restored = []
-        checked = _Job(
+        checked = CopyJob(
             Access.REPLACE if access is Access.STAGE and job.discard_previous else access,
             _as_mount(job.volume, job),
             job.engine,
@@ -132,7 +103,10 @@ class CheckedJobs:
             job.is_confined,
             job.operation_id,
             tuple(dict.fromkeys(filter(None, restored))),
-            has_result=job.action not in (BackupAction.EXPORT_DUMP, BackupAction.IMPORT_DUMP),
+            has_result=job.action not in _RELAYS,
+            is_exclusive=is_replacing,
+            requires_empty=is_replacing and job.requires_empty,
+            requires_known=is_replacing and not job.replaces_unknown,
         )
         return await self._start(checked, partial(start, job))
 
@@ -141,7 +115,11 @@ class CheckedJobs:
     ) -> Execution:
         """Start a job with `start`. Raises Rejected if the node does not have its copy."""
         access = _ACCESS[job.action if job.transfer is None else job.transfer.step]
-        checked = _Job(access, _as_mount(job.name, job), job.engine, job.copy, job.is_confined)
+        mount, is_move = _as_mount(job.name, job), job.transfer is not None
+        is_exclusive = is_move or access is not Access.READ
+        checked = CopyJob(
+            access, mount, job.engine, job.copy, job.is_confined, is_exclusive=is_exclusive
+        )
         if job.transfer and job.transfer.step is TransferStep.SEND and job.transfer.is_final:
             checked = dataclasses.replace(checked, is_handover=True)
         return await self._start(checked, partial(start, job))
@@ -160,6 +138,8 @@ class CheckedJobs:
         async with inventory.lock:
             await inventory.scan((volume.name,))
             found, marker = inventory.find(volume.name), inventory.identify(volume.name)
+        if volume.requires_empty and not (found and found.is_empty and marker):
+            return
         if found is not None and not found.is_empty:
             if volume.copy is None:
                 is_recorded = marker is not None or found.is_external
@@ -170,6 +150,10 @@ class CheckedJobs:
                 if delete_retained is not None and not volume.spares_retained:
                     await delete_retained(replace(volume, engine=inventory.engine))
                 return
+        if found and (reason := await _find_foreign_use(inventory, volume.name, found.directory)):
+            if volume.requires_empty:
+                return
+            raise Retryable(reason)
         await delete(replace(volume, engine=inventory.engine) if found else volume)
         async with inventory.lock:
             inventory.forget(volume.name)
@@ -190,7 +174,7 @@ class CheckedJobs:
                 break
         return inventory
 
-    async def _select_device(self, job: _Job) -> tuple[Inventory | None, _Job]:
+    async def _select_device(self, job: CopyJob) -> tuple[Inventory | None, CopyJob]:
         """Redirect a job to the host path behind its volume, whose directory a restore replaces."""
         path = normalize_path(lookup(job.mount.driver_options, "device") or "/")
         for inventory in sorted(self._inventories.values(), key=lambda i: i.engine != job.engine):
@@ -202,11 +186,16 @@ class CheckedJobs:
                     return inventory, dataclasses.replace(job, mount=mount, expected=None)
         return None, job
 
-    async def _start(self, job: _Job, start: Callable[[], Awaitable[Execution]]) -> Execution:
+    async def _start(self, job: CopyJob, start: Callable[[], Awaitable[Execution]]) -> Execution:
         name = job.mount.source
         is_local = VOLUME_NAME.fullmatch(name) and is_directory_volume(job.mount)
         is_checked = is_local and job.access is not Access.NONE
         inventory = await self._select(job.engine, name) if is_checked else None
+        if job.is_exclusive and not is_checked:
+            device = (lookup(job.mount.driver_options, "device") or "").rstrip("/")
+            for other in (i for i in self._inventories.values() if job.engine in ("", i.engine)):
+                if reason := await _find_foreign_use(other, name, device):
+                    raise Rejected(reason)
         if not is_local and job.access in (Access.REPLACE, Access.REVERT):
             inventory, job = await self._select_device(job)
         if inventory is None:
@@ -217,7 +206,7 @@ class CheckedJobs:
         return _CheckedExecution(await start(), partial(_finish, inventory, job, copy_id))
 
 
-async def _begin(inventory: Inventory, job: _Job) -> str:
+async def _begin(inventory: Inventory, job: CopyJob) -> str:
     """Verify and prepare a job's copy, and return its ID, if it has one."""
     name, access = job.mount.source, job.access
     found, copy = inventory.find(name), inventory.copies.get(name)
@@ -228,11 +217,8 @@ async def _begin(inventory: Inventory, job: _Job) -> str:
         return ""
     if reason:
         raise Rejected(reason)
-    is_unknown = job.expected is None and found and copy and not copy.id
-    if job.is_confined and found and is_unknown and not (found.is_empty or found.is_external):
-        raise Rejected(
-            f"volume {name} has files that Skep does not know, which only admins may use"
-        )
+    if found is not None:
+        await _check_files(inventory, job, found)
     is_created = copy is None and bool(job.engine) and access in (Access.STAGE, Access.REPLACE)
     if is_created:
         await inventory.store.create(job.mount)
@@ -241,7 +227,7 @@ async def _begin(inventory: Inventory, job: _Job) -> str:
     if is_created or access is Access.REPLACE or (is_adopted and access is not Access.REVERT):
         await inventory.claim(name)
     marker = inventory.identify(name)
-    if marker is not None and (changed := _before(marker, job)) != marker:
+    if marker is not None and (changed := mark_before(marker, job)) != marker:
         await inventory.write(name, changed)
     if marker is not None and job.is_handover and job.expected is not None:
         # This may fail, because the files must be able to leave a disk that is read-only.
@@ -252,60 +238,37 @@ async def _begin(inventory: Inventory, job: _Job) -> str:
     return copy.id if (copy := inventory.copies.get(name)) else ""
 
 
-def _before(marker: Marker, job: _Job) -> Marker:
-    """Return a copy's marker for as long as a job may be changing its files."""
-    is_repeated = marker.replaced is not None and marker.replaced.operation_id == job.operation_id
-    match job.access:
-        case Access.REPLACE:
-            replaced = ReplacedFiles(
-                operation_id=job.operation_id,
-                last_writer=marker.last_writer,
-                backup_ids=marker.backup_ids,
-                handover=marker.handover,
-            )
-            if is_repeated and job.operation_id:
-                replaced = marker.replaced or replaced
-            return replace(
-                marker,
-                is_replacing=True,
-                last_writer=None,
-                backup_ids=(),
-                handover=None,
-                replaced=replaced,
-            )
-        case Access.REVERT if is_repeated:
-            return replace(marker, is_replacing=True, backup_ids=())
-        case Access.LOAD:
-            return replace(marker, backup_ids=())
-        case _:
-            return marker
+async def _check_files(inventory: Inventory, job: CopyJob, found: rules.FoundCopy) -> None:
+    """Raise Rejected if a job would use or replace files that are not the cluster's."""
+    name, marker = found.name, inventory.identify(found.name)
+    replaced = marker and marker.replaced
+    is_repeated = replaced is not None and replaced.operation_id == job.operation_id
+    if job.access is Access.REVERT and not is_repeated:
+        return  # It deletes only what its operation has staged.
+    is_unknown = job.expected is None and marker is None and not name.startswith("/")
+    is_unknown = is_unknown and not (found.is_empty or found.is_external)
+    if is_unknown and job.is_confined:
+        raise Rejected(
+            f"volume {name} has files that Skep does not know, which only admins may use"
+        )
+    is_occupied = job.requires_empty and not (found.is_empty or is_repeated)
+    if is_occupied or (is_unknown and job.requires_known):
+        raise Rejected(
+            f"the node already has a volume {name} with files that Skep does not know; restore "
+            "into another volume with --to"
+        )
+    is_exclusive = job.is_exclusive or job.access is Access.REVERT
+    if is_exclusive and (reason := await _find_foreign_use(inventory, name, found.directory)):
+        raise Rejected(reason)
 
 
-def _after(marker: Marker, job: _Job, saved_id: str) -> Marker:
-    """Return a copy's marker after a job has succeeded. `saved_id` is the snapshot that it took."""
-    previous, generation = marker.replaced, marker.generation + 1
-    match job.access:
-        case Access.REPLACE | Access.LOAD:
-            return replace(
-                marker, backup_ids=job.restored_ids, generation=generation, is_replacing=False
-            )
-        case Access.REVERT if previous is not None and previous.operation_id == job.operation_id:
-            return replace(
-                marker,
-                last_writer=previous.last_writer,
-                backup_ids=previous.backup_ids,
-                handover=previous.handover,
-                generation=generation,
-                is_replacing=False,
-                replaced=None,
-            )
-        case Access.READ | Access.DUMP if saved_id:
-            return replace(marker, backup_ids=(*marker.backup_ids, saved_id)[-BACKUP_IDS_LIMIT:])
-        case _:
-            return marker
+async def _find_foreign_use(inventory: Inventory, name: str, directory: str) -> str:
+    return rules.find_foreign_use(await inventory.store.list_foreign_mounts(), name, directory)
 
 
-async def _finish(inventory: Inventory, job: _Job, copy_id: str, output: ExecOutput) -> ExecOutput:
+async def _finish(
+    inventory: Inventory, job: CopyJob, copy_id: str, output: ExecOutput
+) -> ExecOutput:
     """Record a job's success, and return its last output."""
     name = job.mount.source
     result = codec.decode(BackupResult, output.data) if job.has_result else BackupResult()
@@ -321,7 +284,7 @@ async def _finish(inventory: Inventory, job: _Job, copy_id: str, output: ExecOut
             if copy_id and job.access is Access.READ and (copy is None or copy.id != copy_id):
                 return ExecOutput(problem=f"volume {name} was replaced while it was being read")
             if marker and found and copy and marker.id == copy_id and not copy.live_directory:
-                changed = _after(marker, job, result.snapshot_id)
+                changed = mark_after(marker, job, result.snapshot_id)
                 if changed != marker:
                     is_settled = not changed.is_replacing
                     await inventory.write(

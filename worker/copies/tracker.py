@@ -161,6 +161,7 @@ class CopyTracker:
         if (inventory := self._inventory_of(assignment)) is None:
             return
         copies = self._list_copies(assignment)
+        await _check_foreign_writers(inventory, [name for name in copies if copies[name]])
         async with self._verify(inventory, assignment, copies):
             for name in copies:
                 await inventory.claim(name)
@@ -315,6 +316,19 @@ def _find_mismatch(inventory: Inventory, assignment: Assignment) -> str:
     return next(filter(None, reasons), "")
 
 
+async def _check_foreign_writers(inventory: Inventory, names: Iterable[str]) -> None:
+    """Raise CopyBlocked if a container that is not a task can write to one of these volumes.
+
+    Host paths and the files on a server are often shared on purpose.
+    """
+    names = [name for name in names if not name.startswith("/")]
+    names = [name for name in names if not ((c := inventory.copies.get(name)) and c.is_remote)]
+    mounts = await inventory.store.list_foreign_mounts(names) if names else ()
+    for name in names:
+        if reason := rules.find_foreign_use((at for at in mounts if at.is_writable), name):
+            raise CopyBlocked(reason)
+
+
 async def _take_over(inventory: Inventory, found: rules.FoundCopy, assignment: Assignment) -> None:
     """Claim a volume that no deploy has seen, as on a new node, if that is safe."""
     # The engine applies its own rules to volumes with a device or a plugin.
@@ -325,11 +339,9 @@ async def _take_over(inventory: Inventory, found: rules.FoundCopy, assignment: A
             f"volume {found.name} already has files on this node that Skep does not know, which "
             "only admins may adopt; use a different volume name, or ask an admin"
         )
-    for copy in await inventory.probe((found.name,)):
-        if copy.foreign_user:
-            raise CopyBlocked(
-                f"volume {found.name} is in use by a container that Skep does not manage; stop it"
-            )
+    mounts = await inventory.store.list_foreign_mounts((found.name,))
+    if reason := rules.find_foreign_use(mounts, found.name):
+        raise CopyBlocked(reason)
     await inventory.write(found.name, replace(await inventory.renew(found), is_adopted=True))
 
 

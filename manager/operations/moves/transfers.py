@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import NodeId, TaskId
+from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import (
     ExecOutput,
@@ -90,7 +90,7 @@ class Transfer:
         engine, operation_id = dict(self._move.volumes)[name], self._job.operation.id
         for action in (BackupAction.STAGE, BackupAction.SWAP, BackupAction.COMMIT):
             job = BackupJob(action=action, operation_id=operation_id, volume=name, engine=engine)
-            await run_job(self._execs, self._move.target_id, job)
+            await run_job(self._execs, self._move.target_id, replace(job, replaces_unknown=True))
 
     async def copy(self, *, is_final: bool) -> None:
         """Make one pass over all volumes. The final pass compares the contents of all files."""

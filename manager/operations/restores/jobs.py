@@ -125,7 +125,9 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         is_dump=part.is_dump,
         size_bytes=part.size_bytes,
         discard_previous=part.discards_previous,
-        requires_empty=volume.driver == SHARED and _prefers_survivors(view, operation, part),
+        requires_empty=restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH)
+        or (volume.driver == SHARED and _prefers_survivors(view, operation, part)),
+        replaces_unknown=restore.target is RestoreTarget.LOST,
         retain=restore.is_activated if action is BackupAction.REVERT else is_kept,
     )
     if part.retained is not None and is_renamed(volume, restore, part):

@@ -125,7 +125,9 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     discard_previous: bool = False
     """For staging, whether to delete the volume's files first. No task may be using them."""
     requires_empty: bool = False
-    """For staging, whether to fail if the volume has files."""
+    """Whether staging and SWAP fail if the volume has files, as when the restore creates it."""
+    replaces_unknown: bool = False
+    """Whether a recovery or a move may set aside files that Skep has never used."""
     retain: bool = True
     """Whether COMMIT retains the previous files, or REVERT the files that SWAP had put in place."""
     retained_id: str = ""

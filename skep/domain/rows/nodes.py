@@ -190,6 +190,8 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     """Tells the deletions of one volume apart. A node can have several copies of it over time."""
     spares_retained: bool = False
     """Whether only an old copy is deleted, and not the copies that the node has set aside."""
+    requires_empty: bool = False
+    """Whether the node deletes only an empty copy that Skep has used, as after a failed restore."""
     copy: ExpectedCopy | None = None
     """The recorded copy. The node deletes no other copy. Without a record, it deletes only a copy
     that Skep has used, or that is empty.

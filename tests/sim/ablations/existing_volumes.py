@@ -8,6 +8,7 @@ from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.workloads.stacks.core.adoption import rule
 from skep.manager.workloads.stacks.core.adoption.slots import SlotAssigner
 from skep.worker.copies import tracker
+from skep.worker.storage.core import copies as rules
 from tests.sim.ablations.ablation import Ablation
 
 ACCEPTED = ("over data that is not its own",)
@@ -49,7 +50,13 @@ EXISTING_VOLUMES = {
         ("Skep did not create it",),
     ),
     "a task waits for a container that uses a volume that no deploy has seen": Ablation(
-        lambda patch: patch.setattr(tracker, "_take_over", _do_nothing),
+        lambda patch: patch.setattr(rules, "find_foreign_use", lambda *_: ""),
+        "existing-volumes",
+        range(1),
+        ("next to another container",),
+    ),
+    "a task waits for another container that writes to its volume": Ablation(
+        lambda patch: patch.setattr(tracker, "_check_foreign_writers", _do_nothing),
         "existing-volumes",
         range(1),
         ("next to another container",),

@@ -8,7 +8,7 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import Mount
 from skep.domain.storage import is_engine_generated
 from skep.errors import Retryable
-from skep.worker.storage.core.copies import FoundCopy, KnownCopy, Marker
+from skep.worker.storage.core.copies import ForeignMount, FoundCopy, KnownCopy, Marker
 from tests.sim.cluster.volumes import Directory, MachineVolumes
 
 
@@ -32,6 +32,10 @@ class SimCopyStore:
             if name in found or (is_own and is_listed and not name.startswith("/")):
                 found[name] = self._describe(directory, self._volumes.locate(name, self._engine))
         return found
+
+    async def list_foreign_mounts(self, volumes: Collection[str] = ()) -> Sequence[ForeignMount]:
+        local = self._volumes.local
+        return [ForeignMount(volume=name) for name in local if local[name].foreign_user]
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
         files = self._volumes.find_at(name, self._engine, directory)

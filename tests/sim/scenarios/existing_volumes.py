@@ -54,6 +54,7 @@ async def existing_volumes(world: World) -> None:
             _check_mounted(cluster, f"shop_{name}", directory)
 
         await _check_late_volume(cluster, client, other)
+        await _check_foreign_writer(cluster, client, volumes["a"])
         await client.stacks.remove("shop")
         await world.eventually("it stops", lambda: not cluster.list_running(), within_s=WITHIN_S)
         for view in await client.volumes.list():
@@ -125,6 +126,22 @@ async def _check_late_volume(cluster: SimCluster, client: Cluster, worker: Worke
     _check_mounted(cluster, spec.name, directory)
     assert (await client.volumes.get(spec.name)).volume.is_external
     await client.services.remove(spec.name)
+
+
+async def _check_foreign_writer(cluster: SimCluster, client: Cluster, directory: Directory) -> None:
+    """Start a service whose volume Compose has started to use again."""
+    await client.stacks.stop("shop")
+    await cluster.world.eventually(
+        "it stops", lambda: not cluster.list_running(), within_s=WITHIN_S
+    )
+    directory.foreign_user = "shop-a-1"
+    await client.stacks.start("shop")
+    await asyncio.sleep(SETTLED_S)
+    if any(row.task.service_name == directory.name for row in cluster.list_running()):
+        cluster.world.problem(f"violation: {directory.name} writes next to another container")
+    directory.foreign_user = ""
+    await wait_for_services(cluster)
+    _check_mounted(cluster, directory.name, directory)
 
 
 def _is_down(cluster: SimCluster, worker: Worker) -> bool:

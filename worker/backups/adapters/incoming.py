@@ -28,6 +28,18 @@ def create_guard(job: BackupJob, directory: str) -> SpaceGuard:
     return SpaceGuard(directory, Pressure.CRITICAL if job.discard_previous else Pressure.HIGH)
 
 
+def suggest_remedy(job: BackupJob, *, has_files: bool = True) -> str:
+    """Return what a user can do about a job that has reached the reserve."""
+    if job.requires_empty and not job.driver:
+        return "free some space, or select another node with --node"
+    if job.requires_empty or job.discard_previous or not has_files:
+        return "free some space"
+    return (
+        "free some space, or pass --no-retain to delete the volume's current data instead of "
+        "retaining it"
+    )
+
+
 def must_discard(request: HelperRequest, workspace: Workspace) -> bool:
     """Return whether the previous files must be deleted first. Raises NoSpace if that is futile."""
     job = request.job
@@ -62,18 +74,13 @@ def stage(request: HelperRequest, workspace: Workspace, archive: Iterable[bytes]
             "into a new volume instead"
         )
     if job.requires_empty and workspace.has_files():
-        raise Rejected("its files have survived, and may be newer than the backup")
+        raise Rejected("it already has files, which may be newer than the backup")
     source = _ARCHIVE if job.action is BackupAction.STAGE_ARCHIVE else job.snapshot_id
     source = KEPT + job.retained_id if job.retained_id else source
     if not (directory := workspace.start_staging(job.operation_id, source)):
         return
-    advice = "free some space"
-    if workspace.has_files() and not job.discard_previous:
-        advice += (
-            ", or pass --no-retain to delete the volume's current data instead of retaining it"
-        )
     try:
-        with _suggesting(advice):
+        with _suggesting(suggest_remedy(job, has_files=workspace.has_files())):
             _write(request, workspace, directory, archive)
         workspace.finish_staging(job.operation_id, source)
     except BaseException:

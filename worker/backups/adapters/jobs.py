@@ -226,10 +226,8 @@ class BackupJobs:
             policy = StopPolicy(signal="SIGKILL", grace_ns=0)
             for engine in self._engines.values():
                 self._work.spawn("backups/stop", engine.stop(job.task_id or TaskId(""), policy))
-            raise NoSpace(
-                f"{error}, so loading the dump was stopped; free some space, or when replacing a "
-                "volume, pass --no-retain to delete its current data instead of retaining it"
-            ) from None
+            remedy = incoming.suggest_remedy(job)
+            raise NoSpace(f"{error}, so loading the dump was stopped; {remedy}") from None
 
     @contextlib.asynccontextmanager
     async def _exec(self, task_id: TaskId, spec: ExecSpec) -> AsyncIterator[Execution]:

@@ -10,7 +10,7 @@ A directory that was copied before the last writer exited has a marker with a lo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from skep.domain.base import Struct, TaskId, replace
@@ -92,6 +92,15 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
     """Whether the file system failed or did not respond. Nothing else is known then."""
 
 
+class ForeignMount(Struct, frozen=True, kw_only=True):
+    """A mount of a running container that is not a task."""
+
+    volume: str = ""
+    """Empty for a bind mount."""
+    directory: str = ""
+    is_writable: bool = True
+
+
 class KnownCopy(Struct, frozen=True, kw_only=True):
     """The agent's record of where a copy was last written."""
 
@@ -121,6 +130,9 @@ class CopyStore(Protocol):
 
         A complete scan adds all other named volumes, and sets `foreign_user`.
         """
+
+    async def list_foreign_mounts(self, volumes: Collection[str] = ()) -> Sequence[ForeignMount]:
+        """Return the current foreign mounts. With `volumes`, other mounts may be omitted."""
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
         """Inspect a volume's current or former directory, even if the engine is not running.
@@ -257,6 +269,23 @@ def find_mismatch(
         f"{subject} is stale: the engine now uses {copy.directory}, but the latest writes are in "
         f"{copy.live_directory}"
     )
+
+
+def find_foreign_use(mounts: Iterable[ForeignMount], name: str, directory: str = "") -> str:
+    """Return an error if a mount is of a volume, or is in its directory, and otherwise "".
+
+    A mount of a parent directory, as in a monitoring agent, follows a replaced directory. The
+    container is not named, because deployers can read the error.
+    """
+    for mount in mounts:
+        is_named = mount.volume == name
+        if is_named or (directory and f"{mount.directory}/".startswith(f"{directory}/")):
+            hint = f"see 'docker ps -f volume={name}'" if is_named else f"it mounts {directory}"
+            return (
+                f"{describe_name(name)} is in use by a container that Skep does not manage; stop "
+                f"that container ({hint})"
+            )
+    return ""
 
 
 def describe_name(name: str) -> str:

@@ -262,17 +262,27 @@ def _remove_scratch_volume(tx: Transaction, restore: Restore, part: RestorePart)
 
 
 def _discard_new_volume(tx: Transaction, restore: Restore, part: RestorePart) -> None:
-    """Remove only the row, because the node may have had a volume with this name before."""
+    """Remove the row, and no files, because the node may have had a volume with this name."""
     volume = get_volume(tx, part)
     services = (tx.named(Service, name) for name in sorted(VolumeUsers(tx).find(volume.name)))
     user = next((row for row in services if row is not None and row.one_off is None), None)
+    node = tx.get(Node, restore.node_id or "")
     if user is None:
         tx.remove(Volume, volume.id)
+        if node is not None and not volume.driver:
+            removed = RemovedVolume(
+                id=volume.id,
+                name=volume.name,
+                engine=part.engine,
+                owner=volume.owner,
+                spares_retained=True,
+                requires_empty=True,
+            )
+            tx.update(replace(node, removed_volumes=(*node.removed_volumes, removed)))
         return
     # A service that was deployed in the meantime expects the data.
     lost = LostVolume(service_name="", slot=0, node_name="")
     if not volume.driver:
-        node = tx.get(Node, restore.node_id or "")
         name = node.name if node else str(restore.node_id)
         lost = LostVolume(service_name=user.name, slot=1, node_name=name)
     tx.update(replace(volume, lost=(lost,)))

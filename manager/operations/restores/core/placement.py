@@ -19,6 +19,7 @@ from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.service import Resources
 from skep.domain.volumes import can_use
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import act_for, is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
@@ -58,7 +59,7 @@ def choose_node(step: Step[Restore]) -> tuple[NodeId, OperationWait | None]:
     blockers = _find_outages(tx, restore)
     reasons = {}
     for node in (node for node in nodes if node.id not in blockers):
-        reason = next(filter(None, (_why_unfit(tx, restore, p, node) for p in restore.parts)), "")
+        reason = next(filter(None, (_why_unfit(step, p, node) for p in restore.parts)), "")
         if not reason and eligible is not None and node.id not in eligible:
             reason = "it does not meet the constraints, reservations or other mounts of the service"
         reasons[node.name] = reason
@@ -144,7 +145,9 @@ def _find_service_nodes(
     return own, {node_id for slot, node_id in slots if slot != part.slot}
 
 
-def _why_unfit(view: View, restore: Restore, part: RestorePart, node: Node) -> str:
+def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> str:
+    view, restore = step.tx, step.state
+    is_admin = not is_limited(act_for(Transaction(view, 0), step.operation.author))
     volume = get_volume(view, part)
     is_in_place = restore.target is RestoreTarget.EXISTING
     has_run = needs_run(restore, part)
@@ -162,13 +165,30 @@ def _why_unfit(view: View, restore: Restore, part: RestorePart, node: Node) -> s
         return f"it cannot mount volume {volume.name}"
     if any(removed.name == volume.name for removed in node.removed_volumes):
         return f"it is still deleting an earlier volume named {volume.name}"
+    # The files would become a retained copy, which a deployer can export.
+    if not is_admin and _has_unknown_files(volume, node):
+        return f"it has an unknown copy of volume {volume.name}, which only admins may replace"
     if restore.target is RestoreTarget.LOST:
         return _why_occupied(volume, part, node)
     service = view.named(Service, part.service)
-    if service is None or (is_in_place and not has_run):
+    # The service itself does not use a scratch volume, or a volume with another name.
+    is_chosen = restore.requested_node_id == node.id and not is_in_place
+    is_chosen = is_chosen and part.volume != part.replaces
+    if service is None or ((is_in_place or is_chosen) and not has_run):
         return ""
     requirements = RequirementsReader(view).without_storage(_build_task(service, part.slot))
+    # Constraints may keep a service's secrets off a node, so deployers cannot override them.
+    if requirements and is_chosen and is_admin:
+        placement = replace(requirements.spec.placement, constraints=())
+        requirements = replace(requirements, spec=replace(requirements.spec, placement=placement))
     return (requirements and incompatibility(node, requirements)) or ""
+
+
+def _has_unknown_files(volume: Volume, node: Node) -> bool:
+    """Return whether a node has reported an unknown copy that the volume has never used."""
+    own = {lost.copy_id for lost in volume.lost}.union(volume.abandoned_copy_ids) - {""}
+    copies = (copy for copy in volume.unknown_copies if copy.node_id == node.id)
+    return any(copy.id not in own and not copy.is_unconfirmed for copy in copies)
 
 
 def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:

@@ -14,6 +14,7 @@ from skep.domain.messages.paths import HostPathState, PathResponse
 from skep.domain.messages.restores import RecoverServiceRequest
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
+from skep.errors import CallError, Code
 from skep.explain.copies import name_storage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -77,6 +78,19 @@ def check_choice(
         _check_has_files(findings, volume, node)
     elif (node.id, volume.name) in findings or list_loss_nodes(volume):
         check_can_start_empty(findings, volume, node)
+
+
+def check_known_files(volume: Volume, node: Node) -> None:
+    """Deny a deployer a node's files, unless they are known to be an earlier copy of the volume."""
+    lost_ids = {lost.copy_id for lost in volume.lost} - {""}
+    is_own = any(copy.node_id == node.id and copy.id in lost_ids for copy in volume.survivors)
+    is_old = volume.old_copy_on(node.id) is not None and volume.unknown_copy_on(node.id) is None
+    if volume.is_per_node and not (is_own or is_old or volume.is_located_on(node.id)):
+        raise CallError(
+            Code.PERMISSION_DENIED,
+            f"Skep does not know the files of {name_storage(volume.name)} on node {node.name}, so "
+            "only admins can use them",
+        )
 
 
 def _check_has_files(findings: Findings, volume: Volume, node: Node) -> None:

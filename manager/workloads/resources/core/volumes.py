@@ -375,6 +375,8 @@ def renew_volume(
                 f"{at.service_name}.{at.slot}; select another node"
             )
     if not is_lost_entirely(row):
+        if node is not None and not request.empty and is_limited(tx.caller):
+            lost_files.check_known_files(row, node)
         lost_files.check_choice(tx, row, node, findings, is_empty=request.empty)
     return next(iter(volume_views(tx, [resolve_loss(tx, row, node, is_empty=request.empty)])))
 

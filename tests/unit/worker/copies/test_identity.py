@@ -32,7 +32,7 @@ from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.docker.core.project import DIRECTORY
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters import markers
-from skep.worker.storage.core.copies import FoundCopy, Marker
+from skep.worker.storage.core.copies import ForeignMount, FoundCopy, Marker
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 TASK = TaskId("t1")
@@ -46,6 +46,7 @@ class Node:
         self.disk = RealDisk(directory / "agent")
         self.running: set[TaskId] = set()
         self.is_accessible = True
+        self.foreign: list[ForeignMount] = []
         self.data.mkdir(parents=True)
         (self.data / "file").touch()
         self._env = dataclasses.replace(new_env(), disk=self.disk)
@@ -68,6 +69,9 @@ class Node:
             for name in present
             if is_complete or name in names
         ]
+
+    async def list_foreign_mounts(self, volumes: Collection[str]) -> Sequence[ForeignMount]:
+        return self.foreign
 
     async def create(self, mount: Mount) -> None:
         (self.root / mount.source / "_data").mkdir(parents=True)

@@ -16,7 +16,7 @@ from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate
 from skep.worker.engine.docker.core.mounts import as_mount, is_storage_volume
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL
-from skep.worker.storage.core.copies import FoundCopy
+from skep.worker.storage.core.copies import ForeignMount, FoundCopy
 
 COPY_LABEL = "io.skep.copy"
 """The ID of a volume that was created by an agent that may be unable to store a marker."""
@@ -53,6 +53,21 @@ class DockerVolumes:
             raise Retryable(f"failed to list volumes: {error}") from error
         return [_describe(volume, users) for volume in volumes]
 
+    async def list_foreign_mounts(self, volumes: Collection[str]) -> Sequence[ForeignMount]:
+        """Return the mounts of the running containers that are not tasks."""
+        try:
+            mounts = await self._list_foreign(volumes)
+        except ApiError as error:
+            raise Retryable(f"failed to list containers: {error}") from error
+        return [
+            ForeignMount(
+                volume=mount.get("Name") or "",
+                directory=mount.get("Source") or "",
+                is_writable=mount.get("RW") is not False,
+            )
+            for _, mount in mounts
+        ]
+
     async def create(self, mount: Mount) -> None:
         """Create a volume if it does not exist. Raises Rejected or Retryable on failure."""
         labels = dict(mount.labels)
@@ -81,11 +96,19 @@ class DockerVolumes:
         """Map volume names to a running container that mounts them and is not a task."""
         return {
             mount["Name"]: next(iter(container.get("Names") or ()), container["Id"]).lstrip("/")
-            for container in await self._api.get(ApiPath("containers", "json"))
+            for container, mount in await self._list_foreign(())
+            if mount.get("Name")
+        }
+
+    async def _list_foreign(self, volumes: Collection[str]) -> list[tuple[Any, Any]]:
+        query = {"filters": {"volume": sorted(volumes)}} if volumes else {}
+        return [
+            (container, mount)
+            for container in await self._api.get(ApiPath("containers", "json"), **query)
             if NODE_LABEL not in (container.get("Labels") or {})
             for mount in container.get("Mounts") or ()
-            if isinstance(mount, dict) and mount.get("Name")
-        }
+            if isinstance(mount, dict)
+        ]
 
 
 def _is_named(volume: Mapping[str, Any]) -> bool:

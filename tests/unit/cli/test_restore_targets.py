@@ -1,0 +1,99 @@
+"""The nodes and the files that a restore may use, with scripted nodes."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.rows.copies import CopyState, RecordedCopy, Survivor
+from skep.domain.rows.nodes import RemovedVolume
+from skep.errors import CallError, Code
+from skep.manager.database.store.core.authors import act_for
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.restores.core import outcomes
+from skep.manager.workloads.resources.core.volumes import renew_volume
+from skep.worker.backups.adapters.incoming import suggest_remedy
+from tests.support.inprocess.shell import Shell
+from tests.unit.cli.test_backup_restore import (
+    Nodes,
+    fail,
+    get_volume,
+    kill_database_node,
+    list_restores,
+    nodes,
+    succeed,
+)
+
+__all__ = ["nodes"]
+
+
+def act_as_deployer(shell: Shell) -> None:
+    succeed(shell, f"user create anna --role deployer --stacks shop --file {shell.directory}/anna")
+    shell.cluster.act_as("anna")
+
+
+def test_only_an_admins_node_overrides_constraints_for_a_task(shell: Shell) -> None:
+    home = get_volume(shell).locations[0].node_id
+    other = min({"w1", "w2", "w3"} - {home.removesuffix("-id")})
+    succeed(shell, f"service update shop_db --constraint-add node.id=={home}")
+    succeed(shell, f"backup verify shop_data --backup dump --node {other}")
+    succeed(shell, f"backup restore shop_data --backup dump --to shop_a --node {other}")
+    act_as_deployer(shell)
+    for line in ("verify shop_data", "restore shop_data --to shop_b"):
+        assert "constraints not" in fail(shell, f"backup {line} --backup dump --node {other}")
+    succeed(shell, f"backup restore shop_data --backup files --to shop_b --node {other}")
+    assert {restore.node_id for restore in list_restores(shell)} == {f"{other}-id"}
+
+
+def test_new_volumes_must_be_empty_and_suggest_another_node(shell: Shell, nodes: Nodes) -> None:
+    succeed(shell, "backup restore shop_data --to shop_copy")
+    succeed(shell, "backup verify shop_data --backup dump")
+    assert {(job.requires_empty, job.replaces_unknown) for job in nodes.jobs} == {(True, False)}
+    assert all(suggest_remedy(job).endswith("--node") for job in nodes.jobs)
+    succeed(shell, "backup restore shop_data -y")
+    assert (nodes.jobs[-1].requires_empty, nodes.jobs[-1].replaces_unknown) == (False, False)
+    assert "--no-retain" in suggest_remedy(nodes.jobs[-1])
+
+
+def test_failed_restore_removes_its_empty_volume(shell: Shell, nodes: Nodes) -> None:
+    nodes.failing["stage"] = Code.FAILED_PRECONDITION
+    with mock.patch.object(outcomes, "RemovedVolume", wraps=RemovedVolume) as removals:
+        fail(shell, "backup restore shop_data --to shop_copy --node w1")
+    fields = removals.call_args.kwargs
+    assert (fields["name"], fields["requires_empty"]) == ("shop_copy", True)
+    shell.cluster.wait_until(lambda: not shell.cluster.node("w1").removed_volumes)
+
+
+def test_deployer_does_not_recover_onto_an_unknown_copy(shell: Shell, nodes: Nodes) -> None:
+    other = min({"w1", "w2", "w3"} - {kill_database_node(shell)})
+    node_id, volume = shell.cluster.node(other).id, get_volume(shell)
+    copy = RecordedCopy(node_id=node_id, engine="docker", id="other", state=CopyState.UNKNOWN)
+    shell.cluster.put(volume, copies=(*volume.copies, copy))
+    act_as_deployer(shell)
+    command = "service recover shop_db --latest --allow-empty -y"
+    assert "only admins may replace" in fail(shell, f"{command} --node {other}")
+    succeed(shell, command)
+    assert list_restores(shell)[0].node_id != node_id
+
+
+def test_deployer_recovers_only_with_files_that_skep_knows(shell: Shell) -> None:
+    name = kill_database_node(shell)
+    other = shell.cluster.node(min({"w1", "w2", "w3"} - {name}))
+    succeed(shell, f"node rm --force {name}")
+    request = RenewVolumeRequest(request_id="renew", ref="shop_data", node=other.id)
+
+    def recover(tx: Transaction, copy_id: str) -> None:
+        volume = get_volume(shell)
+        lost = tuple(replace(lost, copy_id="own") for lost in volume.lost)
+        survivor = Survivor(node_id=other.id, engine="docker", id=copy_id)
+        tx.update(replace(volume, lost=lost, survivors=(survivor,)))
+        act_for(tx, "deployer anna")
+        renew_volume(tx, request)
+
+    with pytest.raises(CallError, match="only admins can use them"):
+        shell.cluster.write(lambda tx: recover(tx, "other"))
+    shell.cluster.write(lambda tx: recover(tx, "own"))
+    assert get_volume(shell).is_located_on(other.id)
