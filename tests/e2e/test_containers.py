@@ -303,7 +303,7 @@ def test_database_on_removed_node_waits_for_volume_restore(shop: Shop) -> None:
     advice = re.findall("'skep (volume (?:import|recover) [^']+)'", skep("service", "why", "db"))
     restore_base, *_, reset_logs = advice
     skep(*reset_logs.split())
-    skep(*restore_base.replace("base.tar", file).split())
+    skep(*restore_base.replace("FILE", file).split())
     eventually(
         lambda: len(shop.cluster.running("db")) == 1, WITHIN_S, "the database is running again"
     )

@@ -30,6 +30,8 @@ from skep.domain.spec.service import (
     RunSpec,
     ServiceSpec,
     TaskSpec,
+    UpdateOrder,
+    UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.explain import diagnosis
@@ -144,6 +146,8 @@ class Net:
             replicas=replicas,
             ports=tuple(publish),
             exposed=exposed if uses else (),
+            # Containers share the directory of ready files, in which each has a separate file.
+            update=UpdatePolicy(order=None if self.docker is None else UpdateOrder.START_FIRST),
             task=TaskSpec(
                 run=run,
                 engine="process" if self.docker is None else "docker",
