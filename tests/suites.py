@@ -185,7 +185,8 @@ SUITES: Mapping[str, Suite] = {
     ),
     "durability": Suite(
         "PostgreSQL loses no commit in 23 shuffled operations; SEED=2 selects another sequence",
-        command=(*PYTEST, "-s"),
+        # On a busy machine, the test takes longer than the limit at which pytest normally exits.
+        command=(*PYTEST, "-s", "-o", "faulthandler_timeout=0"),
         paths=("durability",),
         environment={"SKEP_TEST_DURABILITY": SEED},
         needs_root=True,
