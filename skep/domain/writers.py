@@ -55,6 +55,16 @@ def list_common_storage(spec: ServiceSpec) -> list[Storage]:
     ]
 
 
+def is_single_writer(service: Service, storage: Storage) -> bool:
+    """Return whether a service expects each copy of its writable storage to have one writer."""
+    if allows_concurrent_writers(service.spec):
+        return False
+    if storage not in list_common_storage(service.spec):
+        return True
+    records = (record for record in service.writers if record.storage == _identify(storage))
+    return next((record.is_single for record in records), count_writers(service.spec) <= 1)
+
+
 def _identify(storage: Storage) -> str:
     """Return what identifies the files of a mount. Several volumes can stand for one export."""
     device = lookup(storage.mount.driver_options, "device")

@@ -261,7 +261,8 @@ class Storage:
             # Mount only one volume: two on different nodes would make the slot unschedulable.
             volume = Mount(
                 kind=MountKind.VOLUME,
-                target="/data",
+                # At the same target, a service would be rejected as a second instance of another.
+                target=f"/data/{spec.name}",
                 source=rng.choice(VOLUMES),
                 is_movable=rng.random() < 0.1,
             )

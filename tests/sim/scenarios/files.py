@@ -98,7 +98,7 @@ async def _volumes(cluster: SimCluster, client: Cluster) -> None:
     )
     await wait_for_services(cluster)
     await replace_only_task(cluster, client, "database")
-    await client.services.create(_spec("reader", mounts=(mount,)))
+    await client.services.create(_spec("reader", mounts=(replace(mount, target="/source"),)))
     await wait_for_services(cluster)
 
 

@@ -58,6 +58,7 @@ from skep.manager.workloads.resources.core.files import check_files, with_ids
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
+from skep.manager.workloads.resources.core.other_writers import check_other_writers
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
 from skep.manager.workloads.stacks.core import adoption
@@ -89,6 +90,7 @@ def create_service(
     check_backups(tx, stack, {"spec": spec})
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
     created = add_service(tx, spec, new_id, stack_id, "spec")
+    created = _check_neighbors(tx, created, None)
     return with_storage_notes(tx, _adopt_volumes(tx, created, survey, new_id))
 
 
@@ -122,7 +124,18 @@ def update_service(
     changed = change_service(tx, service, spec)
     check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
+    changed = _check_neighbors(tx, changed, service.spec)
     return with_storage_notes(tx, _adopt_volumes(tx, changed, survey, new_id), service.spec)
+
+
+def _check_neighbors(
+    tx: Transaction, service: Service, old: ServiceSpec | None, *, is_rollback: bool = False
+) -> Service:
+    """Apply `check_other_writers` to a written service, and return it with the warnings."""
+    notes = check_other_writers(
+        tx, {service.name: old}, adoption.authorize, is_rollback=is_rollback
+    )
+    return replace(service, notes=(*service.notes, *notes)) if notes else service
 
 
 def _adopt_volumes(tx: Transaction, service: Service, survey: PathSurvey, new_id: NewId) -> Service:
@@ -336,6 +349,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     )
     check_not_withdrawn(tx, service, rolled_back)
     restart_dependents(tx, service)
+    rolled_back = _check_neighbors(tx, rolled_back, service.spec, is_rollback=True)
     return with_storage_notes(tx, rolled_back, service.spec)
 
 

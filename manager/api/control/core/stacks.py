@@ -46,6 +46,7 @@ from skep.manager.workloads.resources.core.networks import (
     check_network_refs,
     deploy_networks,
 )
+from skep.manager.workloads.resources.core.other_writers import check_other_writers
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     check_git_commit,
@@ -140,6 +141,9 @@ def deploy_stack(
         writer.write(spec, field)
     if is_changed or writer.before or removed or _is_unfinished(stack):
         stack = _start_update(tx, stack, request, writer.before, removed)
+    data_notes += check_other_writers(
+        tx, writer.old, adoption.authorize, removed=removed, is_rollback=request.rollback
+    )
     change = adoption.Change(stack.name, written, external, request.rollback)
     volume_notes = adoption.adopt_volumes(tx, change, survey, new_id)
     stack, path_notes = host_paths.apply(stack)
@@ -241,13 +245,15 @@ def _is_unfinished(stack: Stack) -> bool:
 class _ServiceWriter:
     """Writes the services of a stack and records the outcome for each.
 
-    `before` maps each changed service to its previous revision, or to None if it is new.
+    `before` maps each changed service to its previous revision, or to None if it is new. `old`
+    does the same for the spec of every service.
     """
 
     def __init__(
         self, tx: Transaction, stack: Stack, request: DeployStackRequest, new_id: NewId
     ) -> None:
         self.before: dict[str, int | None] = {}
+        self.old: dict[str, ServiceSpec | None] = {}
         self.created: list[str] = []
         self.updated: list[str] = []
         self.unchanged: list[str] = []
@@ -268,6 +274,7 @@ class _ServiceWriter:
     def write(self, spec: ServiceSpec, field: str) -> None:
         """Create or update a service."""
         service = self._tx.named(Service, spec.name)
+        self.old[spec.name] = None if service is None else service.spec
         if spec.name in self._waiting:
             # This repeats a deploy that is still in progress, so just wait for it.
             (self.created if service is None else self.updated).append(spec.name)

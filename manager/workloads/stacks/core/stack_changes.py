@@ -17,6 +17,7 @@ from skep.manager.database.store.core.transaction import R, Transaction
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.canary import check_release
 from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.resources.core.other_writers import find_second_instance
 from skep.manager.workloads.resources.core.writers import find_writer_problem
 
 NewId = Callable[[], str]
@@ -66,6 +67,8 @@ def apply_change(
         return problem
     if service is None:
         new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
+        if problem := find_second_instance(tx, new, None):
+            return problem
         revisions.create(tx, new)
     elif service.is_removing:
         return "it is being removed"
@@ -77,6 +80,8 @@ def apply_change(
 def _change_service(tx: Transaction, service: Service, spec: ServiceSpec) -> str:
     """Apply a spec, unless its release has become unsafe since it was submitted."""
     if problem := find_writer_problem(tx, service, spec):
+        return problem
+    if problem := find_second_instance(tx, replace(service, spec=spec), service.spec):
         return problem
     if spec.canary.is_enabled:
         trial = Transaction(tx, tx.now_ns)

@@ -7,7 +7,14 @@ selects the names to probe the nodes for, `inventory` compares their responses w
 """
 
 from skep.manager.workloads.stacks.core.adoption.claims import volumes_to_probe
-from skep.manager.workloads.stacks.core.adoption.rule import Change, adopt_volumes
+from skep.manager.workloads.stacks.core.adoption.rule import Change, adopt_volumes, authorize
 from skep.manager.workloads.stacks.core.adoption.volumes import create_volume, renew_volume
 
-__all__ = ["Change", "adopt_volumes", "create_volume", "renew_volume", "volumes_to_probe"]
+__all__ = [
+    "Change",
+    "adopt_volumes",
+    "authorize",
+    "create_volume",
+    "renew_volume",
+    "volumes_to_probe",
+]

@@ -489,6 +489,30 @@ def test_deployer_does_not_learn_which_other_volumes_exist(data: str) -> None:
     assert caught.value.code is Code.PERMISSION_DENIED
 
 
+def test_deployer_does_not_learn_which_service_writes_to_a_volume() -> None:
+    def in_bank(data: str) -> StackSpec:
+        writer = stack(data=data).services[0]
+        writer = replace(writer, name="bank_ledger", task=replace(writer.task, networks=()))
+        return StackSpec(name="bank", services=(replace(writer, labels=()),))
+
+    cluster = Cluster()
+    cluster.apply(in_bank("{name: bank_data}"))
+    assert "second instance of service 'bank_ledger'" in cluster.reject(
+        stack(data="{name: bank_data}")
+    )
+    cluster.caller = ANNA
+    with pytest.raises(CallError) as caught:
+        cluster.apply(stack(data="{name: bank_data}"))
+    assert caught.value.code is Code.PERMISSION_DENIED
+
+    cluster = Cluster()
+    cluster.apply(stack(service(mounts="data")))
+    cluster.apply(stack(service(mounts="logs")))
+    cluster.apply(in_bank("{name: shop_data}"))
+    cluster.caller = ANNA
+    assert "second instance of another service" in cluster.reject(stack())
+
+
 def test_stack_owns_only_the_volumes_that_it_created() -> None:
     cluster, db = Cluster("n3"), service(mounts="data logs")
     cluster.apply(stack(db))

@@ -1,0 +1,142 @@
+"""The storage of a single writer is protected from other services."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.filesystems import MOUNTS_ATTRIBUTE
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import ServiceMode, ServiceSpec, StackSpec
+from skep.domain.spec.storage import Mount
+from skep.errors import CallError
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import DATA, START_FIRST, db, deploy, run, shop
+from tests.trace.test_stack_order import after, exists, service
+from tests.trace.test_storage_handover import on, running
+from tests.trace.test_writers import BIND, NFS, PER_SLOT, STORAGE
+
+__all__ = ["stage"]
+
+SECOND = "'copy' would be a second instance of service 'db'"
+
+
+def copy(version: int = 1, **changes: Any) -> ServiceSpec:
+    return db(version, "copy", **{"mounts": (BIND,), **changes})
+
+
+def other(*specs: ServiceSpec, **changes: Any) -> StackSpec:
+    return StackSpec(name="other", services=specs, **changes)
+
+
+def warnings(stage: Stage, stack: StackSpec, **options: Any) -> list[str]:
+    return [note for note in stage.plan(stack, **options).data_notes if "and so does" in note]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        *((mount, mount) for mount in (*STORAGE.values(), PER_SLOT)),
+        (PER_SLOT, replace(DATA, source="data-1")),
+        (NFS, replace(NFS, source="alias")),
+        (BIND, replace(BIND, source="/srv/pg/base", target="/data/base")),
+        (replace(BIND, source="/srv/pg/base", target="/data/base"), BIND),
+    ],
+)
+def test_second_instance_is_rejected(stage: Stage, first: Mount, second: Mount) -> None:
+    deploy(stage, db(1, mounts=(first,)))
+    with pytest.raises(CallError, match=SECOND):
+        stage.deploy(other(copy(2, mounts=(second,), image="db:2")))
+    with pytest.raises(CallError, match=SECOND):
+        stage.create(copy(mounts=(second,), image="fork", replicas=0))
+    stage.create(copy(mounts=()))
+    with pytest.raises(CallError, match=SECOND):
+        stage.update(copy(mounts=(second,)))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_warned"),
+    [
+        ({}, {"mounts": (replace(BIND, source="/srv/pg2"),)}, False),
+        ({}, {"mounts": (replace(BIND, is_read_only=True),)}, False),
+        ({}, {"update": START_FIRST}, True),
+        ({"update": START_FIRST}, {}, False),
+        ({"replicas": 2}, {}, False),
+        ({}, {"image": "shipper"}, True),
+        ({}, {"mode": ServiceMode.REPLICATED_JOB}, True),
+        ({}, {"mounts": (replace(BIND, target="/source"),)}, True),
+        ({}, {"mounts": (replace(BIND, source="/srv"),)}, True),
+        ({"mounts": (replace(BIND, is_movable=True),)}, {}, True),
+        (*[{"mounts": (replace(BIND, source="/var/run/docker.sock"),)}] * 2, False),
+    ],
+)
+def test_other_arrangements_run(
+    stage: Stage, first: dict[str, Any], second: dict[str, Any], *, is_warned: bool
+) -> None:
+    deploy(stage, db(1, **{"mounts": (BIND,), **first}))
+    before, stack = running(stage, "db"), other(copy(2, **second))
+    assert ["service 'db'" in note for note in warnings(stage, stack)] == [True] * is_warned
+    stage.deploy(stack)
+    run(stage)
+    assert any(task.node_id for task in stage.tasks("copy"))
+    assert running(stage, "db") == before
+    assert not warnings(stage, stack)
+
+
+def test_constraints_separate_only_local_storage(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(BIND,)))
+    elsewhere = on(f"node.id != {stage.task('db.1').node_id}")
+    assert not warnings(stage, other(copy(placement=elsewhere)))
+    stage.create(copy(placement=elsewhere))
+    with pytest.raises(CallError, match=SECOND):
+        stage.update(copy())
+    stage.remove("copy")
+    run(stage)
+    stage.register("n1", attributes=((MOUNTS_ATTRIBUTE, "network /srv"),))
+    with pytest.raises(CallError, match=SECOND):
+        stage.create(copy(placement=elsewhere))
+
+
+def test_storage_is_handed_over_after_a_removal(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(BIND,), placement=on("node.hostname == n2")))
+    stage.remove_stack()
+    stage.deploy(other(copy(placement=on("node.hostname == n2"))))
+    run(stage, stalled=("db",))
+    assert not running(stage, "copy")
+    run(stage)
+    assert [task.node_id for task in running(stage, "db", "copy")] == ["n2"]
+
+
+def test_rollback_keeps_an_arrangement_but_does_not_return_to_one(stage: Stage) -> None:
+    stage.create(copy())
+    stage.update(copy(mounts=()))
+    deploy(stage, db(1, mounts=(BIND,)))
+    with pytest.raises(CallError, match=SECOND):
+        stage.roll_back("copy")
+    notes = stage.update(copy(update=START_FIRST)).notes
+    assert any("and so does service 'db'" in note for note in notes)
+    stage.update(copy(2))
+    stage.update(copy(3, image="shipper"))
+    assert stage.roll_back("copy").spec.task.run.image == "db"
+
+
+def test_waiting_service_does_not_join_a_later_writer(stage: Stage) -> None:
+    dependency = after("copy", "cache", Condition.HEALTHY)
+    stage.deploy(other(service("cache"), copy(), dependencies=(dependency,)))
+    stage.deploy(shop(db(1, mounts=(BIND,))))
+    run(stage)
+    update = stage.stack("other").update
+    assert update is not None
+    assert "second instance of another service" in f"{update.reason} {update.message}"
+    assert not exists(stage, "copy")
+
+
+def test_one_file_is_warned_only_about_twins(stage: Stage) -> None:
+    assert not warnings(stage, shop(db(1), db(2, "worker")))
+    [note] = warnings(stage, shop(db(1), db(1, "twin")))
+    assert "two instances" in note
+    deploy(stage, db(1))
+    assert not warnings(stage, shop(db(1, "postgres")), prune=True)
