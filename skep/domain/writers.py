@@ -24,6 +24,9 @@ from skep.domain.storage import (
     writable_storage_of,
 )
 
+AS_MEMBERS = "as members on separate nodes (x-members with 'max_replicas_per_node: 1')"
+"""How replicas can be added to local storage whose name has no slot number."""
+
 # The number of records that a service keeps for storage that it no longer mounts.
 _FORMER_RECORDS_LIMIT = 16
 
@@ -133,8 +136,11 @@ def _had_single_writer(service_name: str, name: str, records: Sequence[WriterRec
     return bool(own or exact) and all(record.is_single for record in own or exact)
 
 
-def describe_contention(spec: ServiceSpec, storage: Storage) -> str:
-    """Explain why a spec cannot have several replicas, and what makes that possible."""
+def describe_contention(spec: ServiceSpec, storage: Storage, *, had_members: bool = False) -> str:
+    """Explain why a spec cannot have several replicas, and what makes that possible.
+
+    `had_members` says that members wrote the data. Skep does not let a new name leave it behind.
+    """
     if not spec.mode.is_counted:
         count = "on every node"
     elif spec.autoscale is not None:
@@ -151,9 +157,13 @@ def describe_contention(spec: ServiceSpec, storage: Storage) -> str:
             "write there; set 'x-scratch-volumes: true' if its data is disposable"
         )
     remedies = ["mount it read-only"]
+    is_guarded = (had_members or spec.has_members) and not spec.mode.is_job
+    if is_guarded and storage.is_local and spec.autoscale is None:
+        remedies.append(f"keep the data and add replicas {AS_MEMBERS}")
     if storage.mount.project is None:
         where = "path" if "/" in _identify(storage) else "name"
-        remedies.append(f"put {SLOT} in its {where} to give each replica new, empty storage")
+        first = "remove the service and this storage, and then " if is_guarded else ""
+        remedies.append(f"{first}put {SLOT} in its {where} to start every replica without the data")
     if spec.mode.is_job:
         remedies.append("remove the job and create it again if concurrent writers are safe")
     elif not spec.has_members:

@@ -24,6 +24,7 @@ from skep.domain.storage import (
     storage_of,
     writable_storage_of,
 )
+from skep.domain.writers import AS_MEMBERS
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 from skep.manager.orchestration.volumes.member_data import (
@@ -306,6 +307,8 @@ class DataGuard:
         if SLOT in new.name and SLOT not in name and spec.replicas > 1:
             # New members start first, and could form a cluster without the one that has the data.
             advice += ", and add any new replicas in a later deploy"
+            if not spec.has_members or spec.task.placement.max_replicas_per_node != 1:
+                advice += f", {AS_MEMBERS}"
         return advice
 
 

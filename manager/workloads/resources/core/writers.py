@@ -57,7 +57,12 @@ def find_writer_problem(view: View, service: Service, spec: ServiceSpec) -> str:
     for volume in (*anonymous, *(view.named(Volume, storage.name) for storage in common)):
         records += () if volume is None else volume.writers
     storage = find_contested_storage(spec, records, retained)
-    return "" if storage is None else describe_contention(spec, storage)
+    if storage is None:
+        return ""
+    row = view.named(Volume, storage.name)
+    writer = None if row is None else row.last_writer
+    had_members = service.spec.has_members or (writer is not None and writer.has_members)
+    return describe_contention(spec, storage, had_members=had_members)
 
 
 def with_storage_notes(view: View, service: Service, old: ServiceSpec | None = None) -> Service:

@@ -129,6 +129,36 @@ def test_adding_members_requires_the_name_of_the_existing_volume(
         world.deploy(parse(MEMBERS, *keys, name=name, volume=KEPT), prune=True)
 
 
+STACKED = "deploy: {replicas: 3, placement: {max_replicas_per_node: 0}}"
+
+
+@pytest.mark.parametrize("keys", [(MEMBERS, STACKED), (THREE,)])
+@pytest.mark.parametrize("keeps_data", [True, False])
+def test_advice_for_a_single_member_leads_to_more_replicas(
+    world: World, keys: tuple[str, ...], keeps_data: bool
+) -> None:
+    world.deploy(parse(HOSTNAME))
+    world.write("shop_data", 1)
+    world.deploy(parse(MEMBERS, HOSTNAME, volume=KEPT))
+    world.settle()
+    message = world.reject(parse(*keys, HOSTNAME, volume=KEPT))
+    per_slot = parse(*keys, HOSTNAME, volume=PER_SLOT)
+    if keeps_data:
+        for text in (message, world.reject(per_slot)):
+            assert "x-members with 'max_replicas_per_node: 1'" in text
+        apart = STACKED.replace("node: 0", "node: 1")
+        world.deploy(parse(MEMBERS, apart, HOSTNAME, volume=KEPT))
+        [volume] = world.tx.all(Volume)
+        assert [(at.slot, at.node_id) for at in volume.locations] == [(1, "n1")]
+        assert [mount.source for mount in world.db.spec.task.run.mounts] == [volume.name]
+    else:
+        assert "remove the service and this storage, and then put {{.Task.Slot}}" in message
+        world.remove_stack()
+        remove_volume(world.tx, RemoveRequest(request_id="r", ref="shop_data"))
+        world.deploy(per_slot)
+    assert world.db.spec.replicas == 3
+
+
 def test_members_cannot_be_added_until_the_replica_with_data_is_a_member(world: World) -> None:
     world.deploy(parse())
     world.write("shop_data", 1)
