@@ -6,9 +6,13 @@ from collections.abc import Collection
 
 from skep.cli.cluster import operation_wait, service_wait
 from skep.client import Cluster
+from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.restores import Restore
+from skep.domain.rows.updates import UpdateState
 from skep.explain.text import printable
+
+_PRUNING_STATES = (UpdateState.UPDATING, UpdateState.COMPLETED)
 
 
 def get_restore(operation: Operation) -> Restore:
@@ -27,14 +31,30 @@ async def follow(cluster: Cluster, operation: Operation) -> Restore:
     return get_restore(await operation_wait.follow(cluster, operation, on_change=print_output))
 
 
+async def find_leaving(cluster: Cluster, services: Collection[Service]) -> set[str]:
+    """Return the names of the services that are being removed, or that a deploy will prune.
+
+    A deploy that has waited for lost data continues after the restore, so these never converge.
+    """
+    stacks = await cluster.stacks.list() if any(row.stack_id for row in services) else ()
+    pruned = {
+        (stack.id, name)
+        for stack in stacks
+        if stack.update is not None and stack.update.state in _PRUNING_STATES
+        for name in stack.update.removed
+    }
+    return {row.name for row in services if row.is_removing or (row.stack_id, row.name) in pruned}
+
+
 async def wait_for_services(cluster: Cluster, names: Collection[str]) -> None:
-    """Wait until services have converged. Raises Failure if they do not."""
+    """Wait until the services that remain have converged. Raises Failure if they do not."""
     services = [
         view.service
         for view in (await cluster.services.list() if names else ())
         if view.service.name in names and not view.service.spec.mode.is_job
     ]
-    if services:
+    leaving = await find_leaving(cluster, services)
+    if services := [service for service in services if service.name not in leaving]:
         limits = await service_wait.compute_limits(cluster, None, [row.spec for row in services])
         revisions = {service.id: service.revision for service in services}
         await service_wait.converge(cluster, revisions, limits, quiet=False)

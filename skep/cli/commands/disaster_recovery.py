@@ -7,7 +7,7 @@ import re
 import time
 from datetime import datetime
 
-from skep.cli.cluster import operation_wait, service_wait, session
+from skep.cli.cluster import operation_wait, restore_wait, service_wait, session
 from skep.cli.commands import cluster_backup
 from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
@@ -155,11 +155,12 @@ def _stop_at_problems(operation: Operation) -> None:
 
 
 async def _wait_for_services(cluster: Cluster) -> None:
-    revisions = {}
-    for view in await cluster.services.list():
+    revisions, views = {}, await cluster.services.list()
+    leaving = await restore_wait.find_leaving(cluster, [view.service for view in views])
+    for view in views:
         service = view.service
         if not service.spec.mode.is_job:
-            if not service.is_removing:
+            if service.name not in leaving:
                 revisions[service.id] = service.revision
         elif view.phase is Phase.GAVE_UP and service.latest_run is not None:
             output.warn(

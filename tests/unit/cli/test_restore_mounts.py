@@ -16,6 +16,8 @@ from tests.unit.cli.test_backup_restore import (
     STACK,
     Nodes,
     fail,
+    get_volume,
+    is_running,
     kill_database_node,
     nodes,  # noqa: F401 - a fixture
     succeed,
@@ -115,3 +117,16 @@ def test_suspect_backup_names_the_pinned_one(shell: Shell) -> None:
     assert "the last good backup, dump, is pinned" in fail(shell, "backup restore shop_data")
     kill_database_node(shell)
     assert "the last good backup, dump, is pinned" in fail(shell, "service recover shop_db")
+
+
+def test_recovery_does_not_wait_for_a_service_that_is_renamed(shell: Shell) -> None:
+    text = "services: {%s: {image: db, x-engine: docker, volumes: ['d:/d']}}\nvolumes: {d: }"
+    succeed(shell, f"deploy lab -c {shell.file(text % 'pg')}")
+    succeed(shell, "stack stop lab")
+    node = get_volume(shell, "lab_d").locations[0].node_id.removesuffix("-id")
+    shell.cluster.kill_node(node)
+    succeed(shell, f"node rm --force {node}")
+    succeed(shell, f"deploy lab --prune -d -c {shell.file(text % 'db')}")
+    assert "recovered lab_d" in succeed(shell, "service recover lab_db --empty -y")
+    assert "lab_pg" not in shell.out
+    assert is_running(shell, "lab_db")
