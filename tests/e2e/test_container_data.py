@@ -322,7 +322,8 @@ def test_lost_volume_is_restored_only_from_existing_data(site: Site) -> None:
     """This test removes a node, so it must run last."""
     site.deployed("bank", "services: {db: {COMMON, deploy: {QUICK}}}")
     site.inside("bank_db.1", "echo money >/data/file")
-    volume, home = site.skep("volume", "ls", "-q").strip(), site.node_of("bank_db")
+    [volume] = (name for name in site.skep("volume", "ls", "-q").split() if "bank" in name)
+    home = site.node_of("bank_db")
     [other_node], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
     site.skep("volume", "export", volume, archive)
     site.skep("node", "rm", "--force", home)

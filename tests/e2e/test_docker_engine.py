@@ -1015,9 +1015,8 @@ def test_image_health_check_is_reported(tmp_path: Path, docker: Dockerd) -> None
         image = "skep-test/healthy:1"
         check = 'HEALTHCHECK --interval=7s --retries=9 CMD ["true"]'
         docker.build_image(image, f"FROM {BUSYBOX}", check, 'CMD ["sleep", "1000"]')
-        await bench.engine.prepare(
-            assignment("t1", image=image, health=HealthCheck(interval_ns=2 * SECOND_NS)), NODE
-        )
+        health = HealthCheck(interval_ns=2 * SECOND_NS, unset=("timeout_ns", "retries"))
+        await bench.engine.prepare(assignment("t1", image=image, health=health), NODE)
         started = await bench.engine.start(T1)
         assert started.health == HealthCheck(
             test=("CMD", "true"), interval_ns=2 * SECOND_NS, retries=9

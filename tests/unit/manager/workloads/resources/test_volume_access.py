@@ -25,7 +25,7 @@ def test_a_lost_volume_is_not_restored_over_the_files_of_other_slots() -> None:
     tables = Tables()
     for row in (node("n1"), service("web"), volume):
         tables.put(row)
-    with pytest.raises(CallError, match=r"other tasks' data in volume.*recover data --empty"):
+    with pytest.raises(CallError, match=r"other tasks' data in volume.*add a node"):
         candidate_nodes(tables, volume, RESTORE)
     tables.put(node("n2"))
     assert [candidate.id for candidate in candidate_nodes(tables, volume, RESTORE)] == ["n2"]
