@@ -241,7 +241,7 @@ async def _begin(inventory: Inventory, job: CopyJob) -> str:
 async def _check_files(inventory: Inventory, job: CopyJob, found: rules.FoundCopy) -> None:
     """Raise Rejected if a job would use or replace files that are not the cluster's."""
     name, marker = found.name, inventory.identify(found.name)
-    replaced = marker and marker.replaced
+    replaced = None if marker is None else marker.replaced
     is_repeated = replaced is not None and replaced.operation_id == job.operation_id
     if job.access is Access.REVERT and not is_repeated:
         return  # It deletes only what its operation has staged.
