@@ -84,7 +84,8 @@ def record_writers(service: Service, *, declares_one: bool = False) -> Service:
     if not (count := count_writers(spec)):
         return service
     # Members are added one step at a time, and have a shared volume only on request.
-    common = [s for s in list_common_storage(spec) if s.is_local or not spec.has_members]
+    as_replicas = list_common_storage(replace(spec, has_members=False))
+    common = [storage for storage in as_replicas if storage.is_local or not spec.has_members]
     names = dict.fromkeys(map(_identify, common))
     records = {record.storage: record for record in service.writers}
     if may_retain_anonymous_volumes(spec) and (count > 1 or "" in records):

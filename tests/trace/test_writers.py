@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import replace
+from skep.domain.options.option import with_value
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import ServiceMode, ServiceSpec
@@ -236,3 +237,13 @@ def test_anonymous_volume_that_is_left_behind_is_named(stage: Stage) -> None:
     with_retained_volume(stage, 1)
     [note] = stage.plan(shop(db(1))).data_notes
     assert "stays in volume retained on n2" in note
+
+
+def test_a_service_that_started_with_one_member_is_a_single_writer(stage: Stage) -> None:
+    spec = with_value(db(1, has_members=True), "task.placement.max_replicas_per_node", 1)
+    stage.deploy(shop(spec))
+    run(stage)
+    unspread = with_value(replace(spec, replicas=2), "task.placement.max_replicas_per_node", None)
+    with pytest.raises(CallError, match="single-writer storage"):
+        stage.deploy(shop(unspread))
+    stage.deploy(shop(replace(spec, replicas=2)))
