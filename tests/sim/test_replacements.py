@@ -52,8 +52,8 @@ EVENT_TABLE = (
     ("boot without the disk", ANY_STATE, (DISK, DISK, DISK, DISK, ANY, ANY)),
     ("moved data root", [RUNNING], (DECISION, DECISION, DECISION, SAME, ANY, ANY)),
     ("moved data root", WITHOUT_TASK, (SAME, SAME, SAME, SAME, ANY, ANY)),
-    ("reverted managers", ANY_STATE[:3], (ADMIN, ADMIN, ADMIN, ADMIN, ADMIN, ADMIN)),
-    ("reverted managers", [State.SCALED_TO_ZERO], (ADMIN, ADMIN, ADMIN, ADMIN, ANY, ANY)),
+    ("reverted managers", ANY_STATE[:2], (ADMIN, ADMIN, ADMIN, ADMIN, ADMIN, ADMIN)),
+    ("reverted managers", ANY_STATE[2:], (ADMIN, ADMIN, ADMIN, ADMIN, ANY, ANY)),
 )
 EVENT_ROWS = {(event, state): row for event, states, row in EVENT_TABLE for state in states}
 
@@ -101,8 +101,9 @@ def test_outside_event_keeps_single_writer_and_data(event: str, state: State) ->
         assert_replaced_safely(cell)
     for kind, expected in zip(KINDS, EVENT_ROWS[event, state], strict=True):
         outcome = cells[kind].outcome if kind in cells else None
-        # The home node is one of the nodes on which a task with shared storage may start.
-        assert outcome is expected or (expected, outcome) == (ANY, SAME), kind
+        # A task with shared storage may also start on its previous node. After a revert, it waits
+        # if that node has not removed its predecessor yet.
+        assert outcome in ((ANY, SAME, ADMIN) if expected is ANY else (expected,)), kind
 
 
 def read_table(heading: str) -> list[list[str]]:
