@@ -373,11 +373,15 @@ def test_deploy_warns_about_a_volume_used_by_another_stack(shell: Shell) -> None
     add_volume(shell, "pgdata")
     services = "services: {db: {command: keep, volumes: ['data:/data']}}"
     managed = shell.file(f"{services}\nvolumes: {{data: {{name: pgdata}}}}")
-    external = shell.file(f"{services}\nvolumes: {{data: {{name: pgdata, external: true}}}}", "e")
+    helper = services.replace("keep", "scan")
+    other = shell.file(f"{helper}\nvolumes: {{data: {{name: pgdata}}}}", "o")
+    external = shell.file(f"{helper}\nvolumes: {{data: {{name: pgdata, external: true}}}}", "e")
     assert shell.skep(f"stack deploy -d -c {managed} old") == 0
     assert shell.skep(f"stack deploy -d -c {managed} old") == 0
     assert "pgdata" not in shell.err
-    assert shell.skep(f"stack deploy -d -c {managed} new") == 0
+    assert shell.skep(f"stack deploy -d -c {managed} new") == 5
+    assert "would be a second instance of service 'old_db'" in shell.err
+    assert shell.skep(f"stack deploy -d -c {other} new") == 0
     warning = (
         "2:11: volume pgdata is also used by old_db; use a different name, or declare the volume"
     )
