@@ -205,7 +205,7 @@ def test_destination_is_not_overcommitted(stage: Stage) -> None:
         {"mounts": (VOLUME,), "update": START_FIRST},
         {"mounts": (replace(VOLUME, is_movable=True),), "update": START_FIRST},
         {"mounts": (replace(VOLUME, is_read_only=True),)},
-        {"mounts": (replace(VOLUME, driver="plugin"),)},
+        {"mounts": (replace(VOLUME, driver="plugin", source="{{.Service.Name}}"),)},
         {"update": UpdatePolicy(order=UpdateOrder.STOP_FIRST)},
         {"stop_after_disconnect_ns": 30 * SECOND_NS},
         {"disruption_budget": DisruptionBudget()},
