@@ -122,7 +122,7 @@ def test_data_that_crashes_the_service_is_reverted(shop: Shop) -> None:
     shop.save("bad")
     assert "failed with the restored data" in shop.fail("backup", "restore", shop.volume, "-y")
     assert shop.read() == "current"
-    assert shop.list_files("orders") == ["current"]
+    assert shop.list_files("orders") == ["bad", "current"], "the reverted files are retained"
 
 
 @pytest.mark.parametrize("options", [{}, DUMP], ids=["files", "dump"])

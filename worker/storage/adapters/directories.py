@@ -76,7 +76,9 @@ class DirectoryDriver:
             with contextlib.suppress(FileNotFoundError), self._open_volumes() as volumes:
                 delete(Path(removed), volumes)
                 delete(Path(restore_workspace(path.name)), volumes)
-                os.rename(f"{volumes}/{path.name}", f"{volumes}/{removed}")
+                # The marker of a directory that is already gone must be removed too.
+                with contextlib.suppress(FileNotFoundError):
+                    os.rename(f"{volumes}/{path.name}", f"{volumes}/{removed}")
                 delete(Path(removed), volumes)
                 os.unlink(f"{volumes}/{marker_name(path.name)}")
         except OSError as error:
