@@ -103,7 +103,9 @@ def test_outside_event_keeps_single_writer_and_data(event: str, state: State) ->
         outcome = cells[kind].outcome if kind in cells else None
         # A task with shared storage may also start on its previous node. After a revert, it waits
         # if that node has not removed its predecessor yet.
-        assert outcome in ((ANY, SAME, ADMIN) if expected is ANY else (expected,)), kind
+        may_wait = (event, state) == ("reverted managers", State.SLEEPING)
+        anywhere = (ANY, SAME, ADMIN) if may_wait else (ANY, SAME)
+        assert outcome in (anywhere if expected is ANY else (expected,)), kind
 
 
 def read_table(heading: str) -> list[list[str]]:
