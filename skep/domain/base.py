@@ -113,12 +113,12 @@ def decoder(kind: type[S]) -> Callable[[bytes], S]:
 
 
 def unwrap_type(annotation: Any) -> Any:
-    """Return the underlying type, without NewType wrappers and "| None"."""
+    """Return the underlying type, without NewType wrappers and "| None". `Text` becomes `str`."""
     while hasattr(annotation, "__supertype__"):
         annotation = annotation.__supertype__
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         inner = [arg for arg in typing.get_args(annotation) if arg is not type(None)]
-        assert len(inner) == 1, annotation
+        assert len(inner) == 1 or inner[0] is str, annotation
         return unwrap_type(inner[0])
     return annotation
 
