@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.execution import ExecSpec, QueueJob
 from skep.domain.messages.logs import LogStream
+from skep.domain.system_users import FETCH_UID
 from skep.errors import Rejected
 from skep.runtime.env import Env
+from skep.runtime.privileges import limit_capabilities
 from skep.worker.core.queues import parse_length
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters import programs
@@ -35,8 +37,6 @@ if TYPE_CHECKING:
 # Enough for RabbitMQ's description of a queue with hundreds of consumers.
 OUTPUT_LIMIT_BYTES = 256 * 1024
 ERROR_LIMIT_BYTES = 200
-# Debian reserves this ID. Deployers can run processes as `nobody`, which could trace the script.
-FETCH_UID = 65533
 
 
 class QueueReader:
@@ -88,7 +88,7 @@ class QueueReader:
             *(tools.unshare, "--mount", "--propagation", "private", "--"),
             *("/bin/sh", "-c", " && ".join((*steps, 'exec "$@"')), "sh"),
             *(tools.setpriv, f"--reuid={FETCH_UID}", f"--regid={FETCH_UID}", "--clear-groups"),
-            *("--no-new-privs", "--", *spec.argv),
+            *(*limit_capabilities(), "--", *spec.argv),
         )
         streams = Streams()
         try:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from skep.domain.system_users import FETCH_UID
 from skep.errors import Rejected
 from skep.worker.adapters import fetch
-from skep.worker.adapters.queues import FETCH_UID
 from skep.worker.core.queues import parse_length
 
 
