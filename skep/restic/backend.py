@@ -82,7 +82,7 @@ def open_backend(repository: Repository, root: str) -> Iterator[Backend]:
         if endpoint is not None and url.startswith("sftp:"):
             log_path = share("")
             ssh_log = files.enter_context(open(root + log_path, "rb"))
-            command = _ssh_command(repository, share, log_path, is_confined=bool(root))
+            command = _ssh_command(repository, share, log_path, is_chrooted=bool(root))
             arguments = ("--option", f"sftp.command={command}")
         elif endpoint is not None:
             environment["AWS_ACCESS_KEY_ID"] = credentials.user
@@ -114,7 +114,7 @@ def open_sftp_command(repository: Repository) -> Iterator[tuple[str, ...]]:
 
 
 def _ssh_command(
-    repository: Repository, share: Callable[[str], str], log_path: str, *, is_confined: bool
+    repository: Repository, share: Callable[[str], str], log_path: str, *, is_chrooted: bool
 ) -> str:
     endpoint = repository.endpoint
     assert endpoint is not None
@@ -123,7 +123,7 @@ def _ssh_command(
     key = share(repository.credentials.secret)
     known_hosts = share(f"{_HOST_ALIAS} {endpoint.host_key}")
     options = [*_SSH_OPTIONS, f"UserKnownHostsFile={known_hosts}"]
-    if is_confined:
+    if is_chrooted:
         # A task can redirect restic to any file in its root directory. ssh runs this command after
         # authenticating, and so before restic accesses the volume.
         options += ["PermitLocalCommand=yes", f"LocalCommand=rm {key}"]

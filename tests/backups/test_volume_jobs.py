@@ -264,7 +264,7 @@ def find_restic(operation_id: str) -> list[Path]:
 
 @pytest.mark.usefixtures("version")
 @one_version
-def test_restic_is_confined_without_its_key_and_stops_with_the_job(tmp_path: Path) -> None:
+def test_restic_is_sandboxed_without_its_key_and_stops_with_the_job(tmp_path: Path) -> None:
     operation_id = os.urandom(8).hex()
 
     async def body(node: Node) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 from skep.domain.base import SECOND_NS, NetworkId, ServiceId, TaskId
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment, FileDependency, FileKind
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Attachment, Task, TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.container import ContainerSpec
@@ -117,6 +118,7 @@ def assignment(
             name="web",
             task=TaskSpec(run=spec, engine="docker", limits=limits or Resources()),
         ),
+        principal=CLUSTER_PRINCIPAL,
     )
 
 

@@ -24,6 +24,7 @@ from skep.domain.messages.session import (
     RegistryCredentials,
     TaskLogRequest,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Resources
@@ -124,7 +125,10 @@ def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Do
                 agent.start()
                 await follow(leader, agent)
                 order = LogStreamRequest(
-                    stream_id="o1", tasks=(TaskLogRequest(task_id=T1),), follow=True
+                    stream_id="o1",
+                    tasks=(TaskLogRequest(task_id=T1),),
+                    follow=True,
+                    principal=CLUSTER_PRINCIPAL,
                 )
                 await leader.send(LeaderMessage(logs=order))
                 await until("the logs arrive", lambda: bytes(output) == b"ready")

@@ -22,6 +22,7 @@ from skep.worker.storage.core.driver import MountSource
 from tests.e2e.dockerbench import NODE, Bench, assignment, on_bench
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd, unavailable_reason
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 pytestmark = pytest.mark.process
@@ -129,7 +130,7 @@ def test_the_engine_does_not_mount_the_volumes_of_a_waiting_untrusted_task(
         with pytest.raises(Rejected, match="not found in the image"):
             await bench.engine.prepare(waiting, NODE)
         await bench.engine.remove(TaskId("t1"))
-        await bench.engine.prepare(replace(waiting, is_confined=True), NODE)
+        await bench.engine.prepare(replace(waiting, principal=DEPLOYER_PRINCIPAL), NODE)
         await bench.engine.remove(TaskId("t1"))
 
     on_bench(tmp_path, docker, body)

@@ -117,7 +117,7 @@ def check_daemon_restarts(machine: StorageMachine) -> None:
     assert machine.find_pid("glusterfsd") == copy
 
 
-def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path) -> None:
+def test_an_unconfined_copy_is_sandboxed_when_its_machine_restarts(tmp_path: Path) -> None:
     """The admin opts out of confinement, and later opts in again."""
     with storage_machines(tmp_path, 1) as (machine,):
         machine.skep("init", "--name", machine.name, "--advertise-addr", machine.address)

@@ -12,6 +12,7 @@ from skep.client import Cluster
 from skep.domain.base import NodeId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecSpec
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, RepositoryLocation
 from skep.domain.rows.operations import Operation
 from skep.manager.operations.backups.context import SavedSnapshot
@@ -44,6 +45,7 @@ class FakeBackend:
         self.repositories: dict[str, dict[str, FakeSnapshot]] = defaultdict(dict)
         self.steps: list[str] = []
         self.jobs: list[BackupJob] = []
+        self.principals: list[Principal] = []
         self.failing: set[str] = set()
         self.on_step: Callable[[str], object] = lambda step: None
         self.size_bytes = 1
@@ -66,9 +68,10 @@ class FakeBackend:
         return {key: (entry.tag,) for key, entry in self.repositories[location.path].items()}
 
     async def save_volume(
-        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob
+        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob, principal: Principal
     ) -> SavedSnapshot:
         self.jobs.append(job)
+        self.principals.append(principal)
         saved = await self._save("save", location, job.operation_id)
         if job.command in self.dump_bytes:
             snapshot = self.repositories[location.path][saved.snapshot_id]

@@ -6,7 +6,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from skep.domain.base import Struct, TaskId
+from skep.domain.messages.backups import BackupJob
+from skep.domain.messages.execution import VolumeJob
 from skep.domain.spec.service import ENGINES, PROCESS
+from skep.domain.spec.storage import LOCAL
+from skep.domain.volumes import volume_name_problem
 from skep.runtime.env import Env
 from skep.worker.adapters.copies import DiskCopies
 from skep.worker.adapters.filling import ConfinedFiller
@@ -84,6 +88,7 @@ class Engines:
             resolver,
             network,
             check_volumes=check,
+            check_job_volume=self._check_job_volume,
             probe_paths=_create_host_paths(env, settings).probe,
             copies=self._create_copy_stores(env),
         )
@@ -99,6 +104,14 @@ class Engines:
         assert self.docker is not None
         await self.process.check_confined_program(task_id)
         await self.docker.check_task_volumes(task_id)
+
+    async def _check_job_volume(self, job: BackupJob | VolumeJob) -> None:
+        driver = self.storage.driver(job.driver, has_options=bool(job.driver_options))
+        is_in_engine = driver is None or (job.driver in ("", LOCAL) and job.engine != PROCESS)
+        name = job.volume if isinstance(job, BackupJob) else job.name
+        # The job itself rejects an invalid name.
+        if self.docker is not None and is_in_engine and not volume_name_problem(name):
+            await self.docker.check_volume(name)
 
     def use_images(self, images: NodeImages) -> None:
         """Configure the Docker engine to get images from `images`."""

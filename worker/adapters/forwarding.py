@@ -14,6 +14,7 @@ from pathlib import Path
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import Principal
 from skep.errors import PortClosed, Rejected
 from skep.runtime.env import Env
 from skep.worker.adapters.namespace_socket import create_socket_in
@@ -40,12 +41,12 @@ async def connect(  # noqa: PLR0913
     port: int,
     *,
     tools: Tools,
-    is_confined: bool,
+    principal: Principal,
 ) -> TaskConnection:
     """Connect to a port of the task whose main process is `pid`.
 
     The task's loopback addresses are tried first, and then its other addresses. If the task shares
-    the node's network, a confined caller may only reach a socket that is bound to the task's
+    the node's network, a deployer may only reach a socket that is bound to the task's
     dedicated address, since everything else may belong to the node.
 
     Raises:
@@ -59,7 +60,7 @@ async def connect(  # noqa: PLR0913
     try:
         is_own = os.path.samestat(os.fstat(namespace), os.stat("/proc/self/ns/net"))
         if is_own or assignment.spec.task.run.container.network_mode == "host":
-            addresses = await work.in_thread(_shared_addresses, assignment, port, is_confined)
+            addresses = await work.in_thread(_shared_addresses, assignment, port, principal)
         else:
             addresses = (*LOOPBACK, *(attachment.address for attachment in task.attachments))
         for address in addresses:
@@ -82,12 +83,12 @@ async def connect(  # noqa: PLR0913
     )
 
 
-def _shared_addresses(assignment: Assignment, port: int, is_confined: bool) -> Sequence[str]:
+def _shared_addresses(assignment: Assignment, port: int, principal: Principal) -> Sequence[str]:
     """Return the addresses to try for a task that shares the node's network."""
     task = assignment.task
     if task.address and _is_bound_to(task.address, port):
         return (task.address,)
-    if is_confined:
+    if not principal.is_admin:
         raise Rejected(
             f"{task.name} shares its node's network and does not listen on port {port} of its "
             "dedicated address; only admins may forward to the node's ports"

@@ -20,6 +20,7 @@ from skep.domain.messages.execution import (
     TaskUsage,
     UsageReport,
 )
+from skep.domain.principal import Principal
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected
@@ -71,7 +72,7 @@ class TaskOperations:
         self._work = BackgroundWork(env, "usage", 1)
         self._connecting = BackgroundWork(env, "forward", 4)
 
-    async def start(self, job: TaskJob) -> Execution:
+    async def start(self, job: TaskJob, principal: Principal) -> Execution:
         """Start an operation; see `skep.worker.requests.exec.WorkOnTask`."""
         task = self._find(job.task)
         if task is not None and job.action is TaskAction.ATTACH:
@@ -87,7 +88,7 @@ class TaskOperations:
                 pid,
                 job.port,
                 tools=self._attacher.processes.tools,
-                is_confined=job.is_confined,
+                principal=principal,
             )
         if job.action is TaskAction.USAGE:
             return GeneratorExecution(partial(self._stream_usage, self._usages[engine], pid))

@@ -160,7 +160,7 @@ class VolumeOperations:
             await self._work.in_thread(local_driver.remove, volume)
         elif self._docker is None:
             raise Retryable("the Docker engine is not available on this node")
-        elif removed.is_confined and await self._docker.is_admin_volume(removed.name):
+        elif not removed.principal.is_admin and await self._docker.is_admin_volume(removed.name):
             log.warning(
                 "volume=%s why=left in the engine because only admins can remove it", removed.name
             )
@@ -202,9 +202,7 @@ class VolumeOperations:
         """Return the location of a volume's data. Raises Rejected if it is not on this node."""
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
         if self._docker is not None and (driver is None or job.driver in ("", LOCAL)):
-            directory = await self._docker.get_volume_directory(
-                job.name, is_confined=job.is_confined
-            )
+            directory = await self._docker.get_volume_directory(job.name)
             if directory and not job.driver_options:
                 return MountSource(directory)
         if driver is None:

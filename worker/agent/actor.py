@@ -21,6 +21,7 @@ from skep.runtime.env import Env, Timer
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.state_store import StateStore
+from skep.worker.copies.jobs import CheckJobVolume
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
@@ -134,6 +135,7 @@ class AgentRuntime:
     """Runs the steps of backups and restores."""
     queues: ReadQueue | None = None
     check_volumes: CheckVolumes | None = None
+    check_job_volume: CheckJobVolume | None = None
     probe_paths: Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]] | None = None
     """Inspects host paths for the leader."""
     copies: Mapping[str, CopyStore] = field(default_factory=dict)
@@ -310,6 +312,7 @@ class AgentActor(Actor[AgentMessage]):
                 self._facts,
                 self._report,
                 self._parts.copies,
+                runtime.check_volumes,
             )
         return self._calls[task_id]
 

@@ -78,7 +78,7 @@ class Agent:
             lambda: self.view.core,
             lambda report: self._session.send(CopiesReported(report)),
         )
-        self.jobs = CheckedJobs(self.copies.inventories)
+        self.jobs = CheckedJobs(self.copies.inventories, runtime.check_job_volume)
         parts = AgentParts(
             config, runtime, contact, self.view, self._session, self._lineage, self.copies
         )

@@ -33,10 +33,11 @@ from skep.worker.core.events import (
 from skep.worker.core.final_status import ERROR_LIMIT
 from skep.worker.core.health import builtin_equivalent
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
-from skep.worker.core.stopping import has_confined_hooks, policy_of
+from skep.worker.core.stopping import has_deployer_hooks, policy_of
 from skep.worker.engine.core.causes import cause_of
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
+from skep.worker.requests.exec import CheckVolumes
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +61,7 @@ class EngineCalls:
     facts: NodeFacts
     report: Report
     copies: CopyTracker
+    check_volumes: CheckVolumes | None = None
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
     _probing: dict[Call, asyncio.Task[None]] = field(default_factory=dict)
@@ -179,6 +181,8 @@ class EngineCalls:
         """
         if call is Call.PRE_START:
             await self.copies.before_start(assignment)
+        if call is Call.PRE_STOP and self.check_volumes and has_deployer_hooks(assignment):
+            await self.check_volumes(assignment.task.id)
         limit = limit_s(call, assignment)
         deadline = self.env.now() + limit
         for number, hook in enumerate(hooks_at(call, assignment)):
@@ -187,7 +191,6 @@ class EngineCalls:
                 name=f"{KEYS[call]}.{number}",
                 hook=hook,
                 is_pre_start=call is Call.PRE_START,
-                is_confined=call is Call.PRE_STOP and has_confined_hooks(assignment),
             )
             running = engine.run_hook(assignment.task.id, run)
             try:

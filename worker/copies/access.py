@@ -6,6 +6,7 @@ import enum
 from dataclasses import dataclass
 
 from skep.domain.base import replace
+from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.spec.storage import Mount
 from skep.worker.storage.core.copies import BACKUP_IDS_LIMIT, Marker, ReplacedFiles
@@ -35,7 +36,7 @@ class CopyJob:
     mount: Mount
     engine: str
     expected: ExpectedCopy | None
-    is_confined: bool
+    principal: Principal
     operation_id: str = ""
     restored_ids: tuple[str, ...] = ()
     """The snapshots that the copy holds once the job has succeeded."""

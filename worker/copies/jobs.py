@@ -22,6 +22,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.peers import StoreJob
 from skep.domain.options.items import VOLUME_NAME
+from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import PROCESS
@@ -36,6 +37,9 @@ from skep.worker.storage.core import copies as rules
 log = logging.getLogger(__name__)
 
 Delete = Callable[[RemovedVolume], Awaitable[None]]
+
+CheckJobVolume = Callable[[BackupJob | VolumeJob], Awaitable[None]]
+"""Raises Rejected if a job's volume is admin-only on this node, or Retryable if the check fails."""
 
 
 _ACCESS: Mapping[enum.Enum, Access] = {
@@ -67,10 +71,16 @@ _RELAYS = (BackupAction.EXPORT_DUMP, BackupAction.IMPORT_DUMP, BackupAction.EXPO
 
 
 class CheckedJobs:
-    """Runs jobs only on the copies that they name. `inventories` are keyed by engine."""
+    """Runs jobs only on the copies that they name, and that their principal may use.
 
-    def __init__(self, inventories: Mapping[str, Inventory]) -> None:
+    `inventories` are keyed by engine.
+    """
+
+    def __init__(
+        self, inventories: Mapping[str, Inventory], check_volume: CheckJobVolume | None = None
+    ) -> None:
         self._inventories = inventories
+        self._check_volume = check_volume
         self._staged: dict[str, tuple[str, str]] = {}
         """The operation and the snapshot that were last staged for each volume."""
 
@@ -78,12 +88,16 @@ class CheckedJobs:
         self,
         start: Callable[[BackupJob | StoreJob], Awaitable[Execution]],
         job: BackupJob | StoreJob,
+        principal: Principal,
     ) -> Execution:
         """Start a job with `start`. Raises Rejected if the node does not have its copy."""
         if isinstance(job, StoreJob):
             return await start(job)
+        await self._authorize(job, principal)
         access = _ACCESS[job.action]
-        if job.action is BackupAction.EXPORT_RETAINED and job.is_confined and not job.retained_id:
+        if job.action is BackupAction.EXPORT_RETAINED and not (
+            principal.is_admin or job.retained_id
+        ):
             # Other files may have taken the name of an old copy.
             access = Access.READ
         is_replacing = access in (Access.STAGE, Access.REPLACE)
@@ -100,7 +114,7 @@ class CheckedJobs:
             _as_mount(job.volume, job),
             job.engine,
             job.copy,
-            job.is_confined,
+            principal,
             job.operation_id,
             tuple(dict.fromkeys(filter(None, restored))),
             has_result=job.action not in _RELAYS,
@@ -111,15 +125,17 @@ class CheckedJobs:
         return await self._start(checked, partial(start, job))
 
     async def start_volume_job(
-        self, start: Callable[[VolumeJob], Awaitable[Execution]], job: VolumeJob
+        self,
+        start: Callable[[VolumeJob], Awaitable[Execution]],
+        job: VolumeJob,
+        principal: Principal,
     ) -> Execution:
         """Start a job with `start`. Raises Rejected if the node does not have its copy."""
+        await self._authorize(job, principal)
         access = _ACCESS[job.action if job.transfer is None else job.transfer.step]
         mount, is_move = _as_mount(job.name, job), job.transfer is not None
         is_exclusive = is_move or access is not Access.READ
-        checked = CopyJob(
-            access, mount, job.engine, job.copy, job.is_confined, is_exclusive=is_exclusive
-        )
+        checked = CopyJob(access, mount, job.engine, job.copy, principal, is_exclusive=is_exclusive)
         if job.transfer and job.transfer.step is TransferStep.SEND and job.transfer.is_final:
             checked = dataclasses.replace(checked, is_handover=True)
         return await self._start(checked, partial(start, job))
@@ -161,6 +177,10 @@ class CheckedJobs:
             # An empty directory remains if there are retained copies next to it.
             if volume.spares_retained and (found := inventory.find(volume.name)):
                 await inventory.renew(found)
+
+    async def _authorize(self, job: BackupJob | VolumeJob, principal: Principal) -> None:
+        if not principal.is_admin and self._check_volume is not None:
+            await self._check_volume(job)
 
     async def _select(self, engine: str, name: str) -> Inventory | None:
         """Return the inventory of an engine, or else of the engine that has a volume."""
@@ -247,7 +267,7 @@ async def _check_files(inventory: Inventory, job: CopyJob, found: rules.FoundCop
         return  # It deletes only what its operation has staged.
     is_unknown = job.expected is None and marker is None and not name.startswith("/")
     is_unknown = is_unknown and not (found.is_empty or found.is_external)
-    if is_unknown and job.is_confined:
+    if is_unknown and not job.principal.is_admin:
         raise Rejected(
             f"volume {name} has files that Skep does not know, which only admins may use"
         )

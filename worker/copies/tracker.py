@@ -126,7 +126,7 @@ class CopyTracker:
 
         Raises:
             CopyBlocked: An expected copy is missing, replaced or stale.
-            Rejected: A confined task would use files that Skep does not know.
+            Rejected: A deployer's task would use files that Skep does not know.
             Retryable, OSError: The engine or a disk failed.
         """
         if (inventory := self._inventory_of(assignment)) is None:
@@ -334,7 +334,7 @@ async def _take_over(inventory: Inventory, found: rules.FoundCopy, assignment: A
     # The engine applies its own rules to volumes with a device or a plugin.
     if found.is_empty or found.is_external:
         return
-    if assignment.is_confined:
+    if not assignment.principal.is_admin:
         raise Rejected(
             f"volume {found.name} already has files on this node that Skep does not know, which "
             "only admins may adopt; use a different volume name, or ask an admin"

@@ -6,6 +6,7 @@ from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
 from skep.domain.members import drain_timeout_ns
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.principal import UNKNOWN_PRINCIPAL
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -62,17 +63,17 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
     spec = replace(spec, task=replace(spec.task, run=run))
     # The new hooks may have been written by a different user.
     return replace(
-        assignment, spec=spec, is_confined=latest.is_confined, staggers_kills=latest.staggers_kills
+        assignment, spec=spec, principal=latest.principal, staggers_kills=latest.staggers_kills
     )
 
 
-def has_confined_hooks(assignment: Assignment) -> bool:
+def has_deployer_hooks(assignment: Assignment) -> bool:
     """Return whether a task's volumes must be validated before its `pre_stop` hooks run.
 
     A deployer can change these hooks without creating a new task. Specs with admin-only mounts are
     exempt, because an admin has already approved them.
     """
-    return assignment.is_confined and not any(
+    return not assignment.principal.is_admin and not any(
         map(find_unsafe_mount, assignment.spec.task.run.mounts)
     )
 
@@ -110,4 +111,5 @@ def assignment_of_orphan(orphan: ExistingTask) -> Assignment:
         status=TaskStatus(state=TaskState.STARTING),
     )
     run = TaskSpec(run=RunSpec(), engine=orphan.engine)
-    return Assignment(task=task, spec=ServiceSpec(name=task.service_name, task=run))
+    spec = ServiceSpec(name=task.service_name, task=run)
+    return Assignment(task=task, spec=spec, principal=UNKNOWN_PRINCIPAL)

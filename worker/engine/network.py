@@ -35,6 +35,7 @@ from skep.domain.messages.livemetrics import (
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import referenced_vips
 from skep.domain.own_names import needs_own_names, serves_dns
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -222,7 +223,7 @@ class TaskNetwork:
         """Return the ingress router's counters, or None if netproxy does not provide them."""
         if not self._address:
             return None
-        request = codec.encode(MetricsRequest(service_ids=service_ids))
+        request = codec.encode(MetricsRequest(principal=CLUSTER_PRINCIPAL, service_ids=service_ids))
         try:
             data = await self._call("CountRequests", request, CALL_DEADLINE_S)
         except CallError as error:

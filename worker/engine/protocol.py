@@ -281,12 +281,6 @@ class HookRun(Struct, frozen=True, kw_only=True):
     hook: Hook
     is_pre_start: bool = False
     """Whether the hook runs before the task's main process rather than alongside it."""
-    is_confined: bool = False
-    """Whether the hook is subject to deployer restrictions.
-
-    If so, it must not run in a task that has an admin-only engine volume, or in a process that
-    could pass descriptors to a container.
-    """
 
 
 class Execution(Protocol):

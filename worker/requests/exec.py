@@ -30,6 +30,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.domain.messages.peers import StoreJob
+from skep.domain.principal import Principal
 from skep.errors import Fatal, PortClosed, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
@@ -47,6 +48,9 @@ T = TypeVar("T")
 
 METHOD = "skep.v1.ExecutionWorkers/RunExec"
 
+# A user attaches only to a run that the same user has started, which was validated as a task.
+_OUTSIDE_ACTIONS = (TaskAction.USAGE, TaskAction.PROCESSES, TaskAction.ATTACH)
+
 Install = Callable[[ReleasePackage], Awaitable[Execution]]
 """Starts installing a package that is supplied as input. Raises Rejected on failure."""
 
@@ -59,7 +63,7 @@ StartBackupJob = Callable[[BackupJob | StoreJob], Awaitable[Execution]]
 """Starts a step of a backup or restore."""
 
 
-WorkOnTask = Callable[[TaskJob], Awaitable[Execution]]
+WorkOnTask = Callable[[TaskJob, Principal], Awaitable[Execution]]
 """Starts inspecting a task or copying its files. Raises Rejected or Retryable on failure."""
 
 
@@ -84,11 +88,11 @@ class OperationHandlers(NamedTuple):
     """
 
     install: Install | None = None
-    volumes: WorkOnVolume | None = None
+    volumes: Callable[[VolumeJob, Principal], Awaitable[Execution]] | None = None
     tasks: WorkOnTask | None = None
     images: ReceiveImages | None = None
     check_volumes: CheckVolumes | None = None
-    backups: StartBackupJob | None = None
+    backups: Callable[[BackupJob | StoreJob, Principal], Awaitable[Execution]] | None = None
     queues: ReadQueue | None = None
 
 
@@ -166,24 +170,26 @@ class ExecRunner:
                 await execution.close()
 
     async def _start(self, request: ExecStreamRequest) -> Execution | Attachment:
-        if request.is_confined and self._handlers.check_volumes is not None:
-            task_id = request.task_id if request.job is None else TaskId(request.job.task)
-            await self._handlers.check_volumes(request.queue.task_id if request.queue else task_id)
+        principal, task_id = request.principal, _find_entered_task(request)
+        if task_id and not principal.is_admin and self._handlers.check_volumes is not None:
+            await self._handlers.check_volumes(task_id)
         if request.queue is not None:
             length = await _require(self._handlers.queues, "queue metrics")(request.queue)
             return GeneratorExecution(lambda _: _report_length(length))
         if request.package is not None:
             return await _require(self._handlers.install, "remote upgrades")(request.package)
         if backup := request.backup or request.store:
-            return await _require(self._handlers.backups, "backups")(backup)
+            return await _require(self._handlers.backups, "backups")(backup, principal)
         if request.volume is not None:
-            return await _require(self._handlers.volumes, "volume operations")(request.volume)
+            work_on_volume = _require(self._handlers.volumes, "volume operations")
+            return await work_on_volume(request.volume, principal)
         if request.job is not None:
-            if self._handlers.tasks is None:
-                raise Rejected("this node does not support task operations")
+            work_on_task = _require(self._handlers.tasks, "task operations")
             if request.job.action is TaskAction.ATTACH:
-                return await self.attachments.open(request.job, self._handlers.tasks)
-            return await self._handlers.tasks(request.job)
+                return await self.attachments.open(
+                    request.job, lambda job: work_on_task(job, principal)
+                )
+            return await work_on_task(request.job, principal)
         if request.push is not None:
             raise Rejected("this node does not store images")
         return await call_owning_engine(
@@ -226,6 +232,14 @@ class ExecRunner:
             output.cancel()
             input_.cancel()
             await asyncio.wait((output, input_))
+
+
+def _find_entered_task(request: ExecStreamRequest) -> TaskId | None:
+    """Return the task in which a request runs a command, or reaches files or ports."""
+    if request.job is not None:
+        return None if request.job.action in _OUTSIDE_ACTIONS else TaskId(request.job.task)
+    job = request.queue or request.backup
+    return request.task_id if job is None else job.task_id
 
 
 async def _report_length(length: int) -> Outputs:

@@ -10,13 +10,16 @@ import logging
 from collections.abc import Callable, Mapping
 
 from skep.domain.base import NodeId, Struct
+from skep.domain.identity import current_caller
 from skep.domain.messages.session import ImageRequest
+from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import IdempotencyRecord
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER
 from skep.errors import Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.images.core.digests import Pin, image_lookups, image_of, specs_of
@@ -74,9 +77,10 @@ class ImageResolver:
         authorize()
         lookups = image_lookups(self._store.tables, request)
         images = dict.fromkeys((item.image, item.stack) for item in lookups if item.needs_query)
+        principal = caller_principal(current_caller.get())
         tasks = {
             (image, stack): self._env.spawn(
-                f"image/{image}", self._resolve_with_deadline(image, stack)
+                f"image/{image}", self._resolve_with_deadline(image, stack, principal)
             )
             for image, stack in images
         }
@@ -89,10 +93,10 @@ class ImageResolver:
         results = {item: task.result() for item, task in tasks.items()}
         return {lookup.spec.name: lookup.pin(results) for lookup in lookups}
 
-    async def _resolve_with_deadline(self, image: str, stack: str) -> Pin:
+    async def _resolve_with_deadline(self, image: str, stack: str, principal: Principal) -> Pin:
         failed: dict[NodeId, Pin] = {}
         try:
-            work = self._query_nodes(image, stack, failed)
+            work = self._query_nodes(image, stack, principal, failed)
             pin = await self._env.clock.within(RESOLVE_DEADLINE_S, work)
         except TimeoutError:
             problem = f'image "{image}": no node responded within {RESOLVE_DEADLINE_S:g} s'
@@ -100,7 +104,9 @@ class ImageResolver:
         log.info("image=%s digest=%s why=%s", image, pin.digest or "unknown", pin.problem)
         return pin
 
-    async def _query_nodes(self, image: str, stack: str, failed: dict[NodeId, Pin]) -> Pin:
+    async def _query_nodes(
+        self, image: str, stack: str, principal: Principal, failed: dict[NodeId, Pin]
+    ) -> Pin:
         """Query nodes until one reaches the registry. If none does, return the first failure."""
         async with self._slots:
             while all_nodes := self._nodes():
@@ -113,6 +119,7 @@ class ImageResolver:
                 sessions = self._leader.dispatcher
                 request = ImageRequest(
                     request_id=self._env.ids.new_id(),
+                    principal=principal,
                     image=image,
                     credentials=Dependencies(self._store.tables).login(registry_of(image), stack),
                 )

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 
 from skep.domain.base import NodeId, Struct
+from skep.domain.identity import current_caller
 from skep.domain.messages.paths import PATHS_LIMIT, HostPathState, PathRequest
 from skep.errors import Retryable
 from skep.manager.api.control.paths import PROBE_DEADLINE_S
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
 from skep.manager.workloads.resources.core.lost_files import Findings, list_probes, read_findings
 from skep.runtime.actor import run_concurrently
@@ -24,11 +26,13 @@ async def probe_lost_files(
         CallError: The cluster has no quorum, or the request has an unknown reference.
     """
     await catch_up(store)
+    principal = caller_principal(current_caller.get())
     findings: dict[tuple[NodeId, str], HostPathState] = {}
 
     async def query(node_id: NodeId, names: list[str]) -> None:
         message = PathRequest(
             request_id=env.ids.new_id(),
+            principal=principal,
             paths=tuple(name for name in names if name.startswith("/")),
             volumes=tuple(name for name in names if not name.startswith("/")),
         )

@@ -20,7 +20,7 @@ from skep.errors import Retryable
 from skep.explain.recovery import describe_unknown
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import caller_principal, is_limited
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.images.core.digests import specs_of
@@ -90,7 +90,12 @@ class PathProber:
             for node in view.all(Node)
             if (paths and can_probe(node)) or (names and node.runs_tasks)
         ]
-        message = PathRequest(request_id=self._env.ids.new_id(), paths=paths, volumes=names)
+        message = PathRequest(
+            request_id=self._env.ids.new_id(),
+            principal=caller_principal(caller),
+            paths=paths,
+            volumes=names,
+        )
         responses = await self._query(nodes, message)
         volumes, statuses = {}, {}
         for node in (node for node in nodes if node.id in responses):

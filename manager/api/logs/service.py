@@ -29,6 +29,7 @@ from skep.manager.api.logs.core.selector import select, selected_tasks
 from skep.manager.api.logs.core.subscription import LogSubscription, NodeRequest
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.rpc.handshake import receive_handshake
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -122,7 +123,8 @@ class LogBroker:
             subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
             with record_denials(self._note, METHOD, subject):
                 check_rows(self._store.tables, user, [*rows, *tasks])
-        reader = _Reader(LogSubscription(request, selection, self._env.ids))
+        principal = caller_principal(current_caller.get())
+        reader = _Reader(LogSubscription(request, selection, principal, self._env.ids))
 
         def on_changes(changes: list[Change]) -> None:
             if request.follow and any(isinstance(each.row, Task | Node) for each in changes):

@@ -19,7 +19,7 @@ from skep.errors import CallError, Code, Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import caller_principal, principal_of
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import NotLeading
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -61,7 +61,7 @@ class AttachProxy:
             job=TaskJob(
                 task=task.id, action=job.action, position=job.position, streams=job.streams
             ),
-            is_confined=is_limited(current_caller.get()) and not task.is_terminal,
+            principal=caller_principal(current_caller.get()),
         )
         await self.execs.run_on_node(
             stream, task.node_id, message, sessions, on_accepted=lambda: self._start(task.id)
@@ -76,7 +76,7 @@ class AttachProxy:
         check_exec(view, user, task)
         service = view.get(Service, task.service_id)
         author = "" if service is None or service.one_off is None else service.one_off.author
-        if author.partition(" ")[2] != user.id:
+        if principal_of(author) != caller_principal(current_caller.get()):
             raise denied(f"only the user who started a run may attach to task {task.name}")
 
     async def _start(self, task_id: TaskId) -> None:

@@ -41,7 +41,7 @@ from skep.manager.cluster.nodeproxy.client_link import ClientLink
 from skep.manager.cluster.nodeproxy.usage import SessionUsage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.handshake import receive_handshake
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -143,7 +143,7 @@ class ExecProxy:
             stream_id=self.env.ids.new_id(),
             task_id=task.id,
             spec=request.spec,
-            is_confined=request.spec.is_confined or is_limited(current_caller.get()),
+            principal=caller_principal(current_caller.get()),
         )
         log.info("exec=%s task=%s node=%s", message.stream_id, task.id, task.node_id)
         self.note(METHOD, task.name, "")

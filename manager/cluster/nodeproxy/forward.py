@@ -15,7 +15,7 @@ from skep.domain.messages.execution import (
 from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.permissions import check_exec
 from skep.runtime.env import Stream, StreamHandler
@@ -48,13 +48,8 @@ class ForwardProxy:
         self._audit(f"{task.name}:{job.port}")
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
-            job=TaskJob(
-                task=task.id,
-                action=job.action,
-                port=job.port,
-                is_confined=is_limited(current_caller.get()),
-            ),
-            is_confined=is_limited(current_caller.get()),
+            job=TaskJob(task=task.id, action=job.action, port=job.port),
+            principal=caller_principal(current_caller.get()),
         )
         await self.execs.run_on_node(stream, task.node_id, message, sessions)
 

@@ -35,6 +35,7 @@ from skep.errors import CallError, Code, Rejected, Retryable
 from skep.identity.certificates import read_caller
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -109,6 +110,7 @@ class PushProxy:
         )
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
+            principal=caller_principal(current_caller.get()),
             push=PushJob(
                 name=request.name, readable=registry.reusable_digests(view, user, node.id)
             ),

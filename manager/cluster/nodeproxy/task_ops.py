@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from skep.api import codec
 from skep.domain.base import replace
+from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
     ExecStreamRequest,
@@ -22,6 +23,7 @@ from skep.domain.rows.users import User
 from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.nodeproxy.exec import READ_ONLY_ACTIONS, ExecProxy
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.permissions import check_exec, check_rows
@@ -70,6 +72,7 @@ class TaskOperations:
     ) -> None:
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
+            principal=caller_principal(current_caller.get()),
             job=replace(operation, task=task.id),
         )
         log.info("job=%s task=%s action=%s", message.stream_id, task.id, operation.action.value)

@@ -24,7 +24,7 @@ from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.audit import RecordCall, record_denials
@@ -103,8 +103,11 @@ class VolumeOperations:
     ) -> None:
         view, action = self.store.tables, request.action
         node = choose_node(view, volume, request, lambda id_: bool(sessions.session_of(id_)))
-        job = build_job(volume, action, node.id, is_confined=is_limited(current_caller.get()))
-        message = ExecStreamRequest(stream_id=self.env.ids.new_id(), volume=job)
+        message = ExecStreamRequest(
+            stream_id=self.env.ids.new_id(),
+            principal=caller_principal(current_caller.get()),
+            volume=build_job(volume, action, node.id),
+        )
         log.info(
             "volume=%s job=%s node=%s action=%s",
             *(volume.name, message.stream_id, node.name, action.value),

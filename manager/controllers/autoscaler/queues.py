@@ -23,7 +23,7 @@ async def read_length(execs: ExecProxy, source: QueueSource, queue: QueueSpec) -
         raise Retryable("this manager is not the leader")
     request = ExecStreamRequest(
         stream_id=execs.env.ids.new_id(),
-        is_confined=source.is_confined,
+        principal=source.principal,
         queue=QueueJob(task_id=task.id, spec=queue),
     )
     # Nodes enforce the timeout, but are not trusted to.

@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from skep.domain.base import NodeId, TaskId, replace
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import ExecStreamRequest, VolumeAction, VolumeJob
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.operations import OperationPhase
@@ -16,8 +17,7 @@ from skep.domain.rows.restores import Restore
 from skep.errors import CallError, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import act_for, is_limited
-from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.operations.archives.core import exports
 from skep.manager.operations.backups.adapters.backend import create_context
 from skep.manager.operations.backups.capture import VolumeCapture
@@ -59,20 +59,20 @@ async def _send(job: Job[BackupRun], capture: VolumeCapture) -> bool:
     node_id, dump = exports.plan(view, source, context.store.wall_ns, is_connected)
     if source.is_dump != exports.get_export(job.state).is_dump:
         raise BackupFailed("the service's x-backup has changed; run the command again")
-    copy, is_confined = source.copy, _is_confined(job)
+    copy, principal = source.copy, principal_of(job.operation.author)
     if copy is None:
         await job.commit(lambda step: step.enter(OperationPhase.COPYING))
     else:
         await capture.quiesce(copy, node_id)
     if dump is not None:
-        dump = replace(dump, is_confined=dump.is_confined or is_confined)
-        await capture.read(copy, node_id, _transfer(job, node_id, dump))
+        principal = principal.limited_by(dump.principal)
+        await capture.read(copy, node_id, _transfer(job, node_id, dump.job, principal))
         return False
     started_at_ns = context.store.wall_ns
     had_writer = copy is not None and sources.has_writer(view, copy, started_at_ns)
-    files = build_job(source.volume, VolumeAction.EXPORT, node_id, is_confined=is_confined)
+    files = build_job(source.volume, VolumeAction.EXPORT, node_id)
     work = files if source.retained is None else _build_retained_job(job, files, source.retained)
-    await capture.read(copy, node_id, _transfer(job, node_id, work))
+    await capture.read(copy, node_id, _transfer(job, node_id, work, principal))
     return had_writer or (copy is not None and sources.has_writer(view, copy, started_at_ns))
 
 
@@ -84,7 +84,6 @@ def _build_retained_job(job: Job[BackupRun], files: VolumeJob, copy: RetainedCop
         driver=files.driver,
         driver_options=files.driver_options,
         engine=copy.engine,
-        is_confined=files.is_confined,
         retained_id=copy.id,
     )
 
@@ -97,7 +96,9 @@ async def upload_archive(job: Job[Restore], stage: BackupJob) -> None:
         return
     try:
         before_end = partial(job.commit, lambda step: step.update(is_load_started=True))
-        await _transfer(job, job.state.node_id, stage, before_end)
+        await _transfer(
+            job, job.state.node_id, stage, principal_of(job.operation.author), before_end
+        )
     except BackupFailed as error:
         raise failed_precondition(_describe(job, error)) from None
 
@@ -109,15 +110,14 @@ async def load_dump(job: Job[Restore]) -> None:
         return
     result = restore_steps.JobResult()
     try:
-        load = restore_jobs.build_job(job.execs.store.tables, job.operation, job.state)
-        await _transfer(job, job.state.node_id, replace(load, action=BackupAction.IMPORT_DUMP))
+        view, operation = job.execs.store.tables, job.operation
+        load = restore_jobs.build_job(view, operation, job.state)
+        load = replace(load, action=BackupAction.IMPORT_DUMP)
+        principal = restore_jobs.derive_job_principal(view, operation, job.state)
+        await _transfer(job, job.state.node_id, load, principal)
     except (BackupFailed, CallError) as error:
         result = restore_steps.JobResult(error=_describe(job, error))
     await job.commit(lambda step: restore_steps.record_result(step, result))
-
-
-def _is_confined(job: Job[Any]) -> bool:
-    return is_limited(act_for(Transaction(job.execs.store.tables, 0), job.operation.author))
 
 
 def _describe(job: Job[Any], error: BackupFailed | CallError) -> str:
@@ -133,6 +133,7 @@ async def _transfer(
     job: Job[Any],
     node_id: NodeId,
     work: VolumeJob | BackupJob,
+    principal: Principal,
     before_end: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     """Connect the client to a node until the node has finished. Raises BackupFailed."""
@@ -141,12 +142,11 @@ async def _transfer(
     if link is None or sessions is None:
         raise BackupFailed(CLIENT_LOST)
     link.before_end, link.on_progress = before_end, partial(setattr, job, "done_bytes")
-    request = ExecStreamRequest(stream_id=execs.env.ids.new_id())
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), principal=principal)
     if isinstance(work, VolumeJob):
         request = replace(request, volume=work)
     else:
-        task_id, is_confined = work.task_id or TaskId(""), work.is_confined and bool(work.task_id)
-        request = replace(request, backup=work, task_id=task_id, is_confined=is_confined)
+        request = replace(request, backup=work)
     name = node_name(execs.store.tables, node_id)
     try:
         running = execs.run_on_node(link, node_id, request, sessions)

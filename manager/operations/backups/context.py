@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from skep.domain.base import NodeId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecSpec
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, RepositoryLocation
 from skep.errors import Retryable
 from skep.manager.database.store.core.tables import View
@@ -52,7 +53,7 @@ class BackupBackend(Protocol):
         """Return the tags of each snapshot, by ID."""
 
     async def save_volume(
-        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob
+        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob, principal: Principal
     ) -> SavedSnapshot:
         """Save files or a dump, tagged with the job's operation ID."""
 

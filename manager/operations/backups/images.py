@@ -14,12 +14,11 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import TypeVar
 
 from skep.api import codec
-from skep.domain.base import NodeId, TaskId
+from skep.domain.base import NodeId
 from skep.domain.messages.execution import (
     ExecInput,
     ExecMessage,
     ExecOutput,
-    ExecSpec,
     ExecStreamRequest,
 )
 from skep.domain.messages.images import (
@@ -32,6 +31,7 @@ from skep.domain.messages.images import (
     PushOutput,
     ReadBlobRequest,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.images import Blob, Image
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -63,9 +63,7 @@ class ImageConnection:
     async def run(self, node_id: NodeId, job: PushJob) -> None:
         """Forward requests to a node until canceled. After a failure, reject every request."""
         stream_id, sessions = self._execs.env.ids.new_id(), self._execs.leader.dispatcher
-        message = ExecStreamRequest(
-            stream_id=stream_id, task_id=TaskId(""), spec=ExecSpec(argv=()), push=job
-        )
+        message = ExecStreamRequest(stream_id=stream_id, principal=CLUSTER_PRINCIPAL, push=job)
         try:
             if sessions is not None:
                 await self._execs.run_on_node(self, node_id, message, sessions)

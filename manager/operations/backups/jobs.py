@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING
 
 from skep.api import codec
-from skep.domain.base import NodeId, TaskId
+from skep.domain.base import NodeId
 from skep.domain.messages.backups import (
     FAILURE_OUTPUT_LIMIT,
     JOB_HEARTBEAT_S,
@@ -23,7 +23,8 @@ from skep.domain.messages.backups import (
     RetainedFiles,
     why_cannot_back_up,
 )
-from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.messages.execution import ExecOutput, ExecStreamRequest
+from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.database.rpc.errors import failed_precondition
@@ -60,7 +61,9 @@ class JobFailed(CallError):
         self.failure = failure
 
 
-async def run_job(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResult:
+async def run_job(
+    execs: ExecProxy, node_id: NodeId, job: BackupJob, principal: Principal
+) -> BackupResult:
     """Run a job on a node and return its result. Canceling the call stops the job.
 
     The node first stops any other job for the same volume.
@@ -69,11 +72,13 @@ async def run_job(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupRe
         CallError: UNAVAILABLE if the job did not start, UNKNOWN if it was interrupted, and
             FAILED_PRECONDITION if it failed. It is a `JobFailed` if the node reported the failure.
     """
-    async with authorize_job(execs, node_id, job) as authorized:
-        return await _run(execs, node_id, authorized)
+    async with authorize_job(execs, node_id, job, principal) as authorized:
+        return await _run(execs, node_id, authorized, principal)
 
 
-async def _run(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResult:
+async def _run(
+    execs: ExecProxy, node_id: NodeId, job: BackupJob, principal: Principal
+) -> BackupResult:
     sessions, node = execs.leader.dispatcher, execs.store.tables.get(Node, node_id)
     if sessions is None:
         raise CallError(Code.UNAVAILABLE, "this manager is not the leader")
@@ -81,13 +86,7 @@ async def _run(execs: ExecProxy, node_id: NodeId, job: BackupJob) -> BackupResul
         raise failed_precondition(f"node {node_id} has been removed")
     if reason := why_cannot_back_up(node, needs_restic=False):
         raise failed_precondition(reason)
-    request = ExecStreamRequest(
-        stream_id=execs.env.ids.new_id(),
-        task_id=job.task_id or TaskId(""),
-        spec=ExecSpec(argv=()),
-        is_confined=job.is_confined and job.task_id is not None,
-        backup=job,
-    )
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), principal=principal, backup=job)
     stream = _JobStream(execs.env)
     try:
         await execs.run_on_node(stream, node_id, request, sessions)

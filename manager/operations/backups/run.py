@@ -6,8 +6,7 @@ import contextlib
 from functools import partial
 from typing import NamedTuple
 
-from skep.domain.base import SECOND_NS, NodeId, replace
-from skep.domain.messages.backups import BackupJob
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.backups import (
     Backup,
     BackupKind,
@@ -26,7 +25,7 @@ from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.series import find_copy
 from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, ensure_recovery_key
-from skep.manager.operations.backups.core.sources import NotReady, PlannedDump
+from skep.manager.operations.backups.core.sources import NotReady, PlannedDump, PlannedJob
 from skep.manager.operations.backups.maintenance import clean_up, find_damage
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import Job
@@ -137,14 +136,14 @@ class BackupAttempt:
         self._written_to = location
         return location
 
-    def _plan(self) -> tuple[VolumeCopy, NodeId, BackupJob, list[PlannedDump]]:
+    def _plan(self) -> tuple[VolumeCopy, PlannedJob, list[PlannedDump]]:
         """Select the task and commands again, because preparing a repository can take long."""
         context, copy = self._context, self._volume.find_copy()
         if copy is None:
             raise BackupFailed("no service uses the volume anymore")
         copy = copy._replace(absent_services=self._job.state.absent_services)
         try:
-            node_id, job = sources.plan_job(
+            node_id, job, principal = sources.plan_job(
                 context.view, copy, context.store.wall_ns, context.backend.is_connected
             )
         except NotReady as problem:
@@ -153,11 +152,11 @@ class BackupAttempt:
             raise _Postponed("the volume's tasks keep moving to other nodes")
         job = replace(job, operation_id=self._run_id)
         dumps = [] if job.command else sources.plan_dumps(context.view, copy, job)
-        return copy, node_id, job, dumps
+        return copy, PlannedJob(node_id, job, principal), dumps
 
     async def _save_volume(self, location: RepositoryLocation) -> Captured:
         context = self._context
-        copy, node_id, job, planned = self._plan()
+        copy, (node_id, job, principal), planned = self._plan()
         layout = sources.find_layout(context.view, copy)
         await self._volume.quiesce(copy, node_id)
         if (latest := catalog.find_latest_good(context.view, self._series_id)) is not None:
@@ -170,7 +169,7 @@ class BackupAttempt:
             snapshot, kind = self._reuse_files(location, dumps, reason), BackupKind.MIXED
             return Captured(snapshot, kind, taken_at_ns, True, dumps, _EARLIER_FILES, layout.mounts)
         had_writer = sources.has_writer(context.view, copy, taken_at_ns, planned)
-        save = context.backend.save_volume(location, node_id, job)
+        save = context.backend.save_volume(location, node_id, job, principal)
         snapshot = await self._volume.read(copy, node_id, save)
         if job.command:
             return Captured(snapshot, BackupKind.DUMP, taken_at_ns)
@@ -184,8 +183,8 @@ class BackupAttempt:
     async def _save_dump(
         self, location: RepositoryLocation, copy: VolumeCopy, dump: PlannedDump
     ) -> SavedDump:
-        save = self._context.backend.save_volume(location, dump.node_id, dump.job)
-        snapshot = await self._volume.read(copy, dump.node_id, save)
+        save = self._context.backend.save_volume(location, *dump.save)
+        snapshot = await self._volume.read(copy, dump.save.node_id, save)
         return SavedDump(service=dump.service, path=dump.path, snapshot_id=snapshot.snapshot_id)
 
     def _reuse_files(

@@ -15,10 +15,11 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from skep.api import codec
-from skep.domain.base import NodeId, TaskId, replace
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, Repository
-from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.messages.execution import ExecOutput, ExecStreamRequest
 from skep.domain.messages.peers import PeerLink, StoreJob
+from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.spec.backups import NODES_DESTINATION
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.explain.text import printable
@@ -50,7 +51,7 @@ class StoreUsage(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def authorize_job(
-    execs: ExecProxy, node_id: NodeId, job: BackupJob
+    execs: ExecProxy, node_id: NodeId, job: BackupJob, principal: Principal
 ) -> AsyncIterator[BackupJob]:
     """Yield a job with which the node can reach the job's repository until the context exits.
 
@@ -64,7 +65,7 @@ async def authorize_job(
     is_save = job.action in (BackupAction.SAVE_FILES, BackupAction.SAVE_DUMP)
     if is_save and repository.node_id == node_id:
         raise failed_precondition("a backup cannot be stored on the volume's own node")
-    async with _serve(execs, repository, node_id, is_read_only=not is_save) as link:
+    async with _serve(execs, repository, node_id, principal, is_read_only=not is_save) as link:
         yield replace(job, link=link)
 
 
@@ -81,20 +82,20 @@ async def connect_repository(execs: ExecProxy, repository: Repository) -> AsyncI
     assert execs.leader.node_links is not None
     streams = PeerStreams(execs.env, execs.leader.node_links())
     async with (
-        _serve(execs, repository, "", is_read_only=False) as link,
+        _serve(execs, repository, "", CLUSTER_PRINCIPAL, is_read_only=False) as link,
         open_tunnel(execs.env, streams, link, repository) as connected,
     ):
         yield connected
 
 
 async def run_store_job(execs: ExecProxy, node_id: NodeId, job: StoreJob) -> StoreUsage:
-    """Run a job that has no link, and return the node's usage afterward.
+    """Run a maintenance job, which has no link, and return the node's usage afterward.
 
     Raises:
         CallError: UNAVAILABLE if the job did not start, UNKNOWN if it was interrupted, and
             FAILED_PRECONDITION if the node reported a problem.
     """
-    async with _keep_open(execs, node_id, job) as output:
+    async with _keep_open(execs, node_id, job, CLUSTER_PRINCIPAL) as output:
         try:
             return msgspec.json.decode(output, type=StoreUsage)
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -103,25 +104,32 @@ async def run_store_job(execs: ExecProxy, node_id: NodeId, job: StoreJob) -> Sto
 
 @contextlib.asynccontextmanager
 async def _serve(
-    execs: ExecProxy, repository: Repository, client_id: str, *, is_read_only: bool
+    execs: ExecProxy,
+    repository: Repository,
+    client_id: str,
+    principal: Principal,
+    *,
+    is_read_only: bool,
 ) -> AsyncIterator[PeerLink]:
     store_id, token = repository.node_id, execs.env.ids.new_id()
     assert store_id is not None
     for_server, for_client = create_link(execs.store.tables, token, store_id, client_id)
     job = StoreJob(path=repository.path, link=for_server, is_read_only=is_read_only)
-    async with _keep_open(execs, store_id, job):
+    async with _keep_open(execs, store_id, job, principal):
         yield for_client
 
 
 @contextlib.asynccontextmanager
-async def _keep_open(execs: ExecProxy, node_id: NodeId, job: StoreJob) -> AsyncIterator[bytes]:
+async def _keep_open(
+    execs: ExecProxy, node_id: NodeId, job: StoreJob, principal: Principal
+) -> AsyncIterator[bytes]:
     """Yield a job's first output, and interrupt the caller's block if the job ends."""
     stream, caller = _StoreStream(execs), asyncio.current_task()
     assert caller is not None
     failures: list[CallError] = []
 
     async def watch() -> None:
-        failures.append(await _run_until_failure(execs, node_id, job, stream))
+        failures.append(await _run_until_failure(execs, node_id, job, principal, stream))
         caller.cancel()
 
     watcher = execs.env.spawn("backups/store", watch())
@@ -136,16 +144,14 @@ async def _keep_open(execs: ExecProxy, node_id: NodeId, job: StoreJob) -> AsyncI
 
 
 async def _run_until_failure(
-    execs: ExecProxy, node_id: NodeId, job: StoreJob, stream: _StoreStream
+    execs: ExecProxy, node_id: NodeId, job: StoreJob, principal: Principal, stream: _StoreStream
 ) -> CallError:
     view, sessions = execs.store.tables, execs.leader.dispatcher
     if sessions is None:
         return CallError(Code.UNAVAILABLE, "this manager is not the leader")
     limits = get_destination(view, NODES_DESTINATION)
     job = replace(job, limit_bytes=limits.limit_bytes, stack_limit_bytes=limits.stack_limit_bytes)
-    request = ExecStreamRequest(
-        stream_id=execs.env.ids.new_id(), task_id=TaskId(""), spec=ExecSpec(argv=()), store=job
-    )
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), principal=principal, store=job)
     subject = f"backup storage on node {node_name(view, node_id)}"
     with contextlib.suppress(Rejected, StreamBroken, TimeoutError):
         try:

@@ -7,11 +7,10 @@ from collections.abc import Callable
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import NodeId, TaskId, replace
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import (
     ExecOutput,
-    ExecSpec,
     ExecStreamRequest,
     TransferStep,
     VolumeAction,
@@ -24,6 +23,7 @@ from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.peers import create_link
 from skep.manager.cluster.nodeproxy.volumes import NullStream
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.operations.backups.jobs import run_job
 from skep.manager.operations.driver import Job
 from skep.manager.operations.moves.core.planning import list_volumes
@@ -63,6 +63,7 @@ class Transfer:
         self._job = job
         self._execs = job.execs
         self._move = job.state
+        self._principal = principal_of(job.operation.author)
 
     async def check(self) -> int:
         """Verify that the target can take the files, make way for them, and return their size."""
@@ -90,7 +91,8 @@ class Transfer:
         engine, operation_id = dict(self._move.volumes)[name], self._job.operation.id
         for action in (BackupAction.STAGE, BackupAction.SWAP, BackupAction.COMMIT):
             job = BackupJob(action=action, operation_id=operation_id, volume=name, engine=engine)
-            await run_job(self._execs, self._move.target_id, replace(job, replaces_unknown=True))
+            job = replace(job, replaces_unknown=True)
+            await run_job(self._execs, self._move.target_id, job, self._principal)
 
     async def copy(self, *, is_final: bool) -> None:
         """Make one pass over all volumes. The final pass compares the contents of all files."""
@@ -148,7 +150,7 @@ class Transfer:
             action=VolumeAction.MEASURE, name=name, engine=engine, copy=copy, transfer=transfer
         )
         request = ExecStreamRequest(
-            stream_id=execs.env.ids.new_id(), task_id=TaskId(""), spec=ExecSpec(argv=()), volume=job
+            stream_id=execs.env.ids.new_id(), principal=self._principal, volume=job
         )
         reports = _Reports(on_report)
         try:

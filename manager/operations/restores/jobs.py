@@ -9,6 +9,7 @@ from skep.api import codec
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.objects import Revision, Task, revision_id
 from skep.domain.rows.operations import Operation, OperationPhase
@@ -17,9 +18,8 @@ from skep.domain.spec.storage import SHARED
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import act_for, is_limited
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
-from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.access import repository_for_worker
 from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.manager.operations.core.step import TEXT_LIMIT
@@ -29,6 +29,7 @@ from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.retained import is_renamed
 from skep.manager.operations.restores.core.steps import JobResult
 from skep.manager.operations.restores.pipe import run_pipe
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import require_holder
@@ -61,18 +62,20 @@ async def run_current_job(
     node_id, part = restore.node_id, restore.parts[restore.part_index]
     assert node_id is not None, operation.id
     try:
+        principal = derive_job_principal(execs.store.tables, operation, restore)
         if operation.phase is OperationPhase.CHECKING:
-            return await _run_check(execs, restore)
+            return await _run_check(execs, restore, principal)
         job = build_job(execs.store.tables, operation, restore)
         if operation.phase is OperationPhase.STAGING:
-            if await _must_discard(execs, restore, job):
+            if await _must_discard(execs, restore, job, principal):
                 return JobResult(must_discard=True)
-            await _stage(execs, restore, job, upload)
+            await _stage(execs, restore, job, principal, upload)
             return JobResult()
         if operation.phase is OperationPhase.SWAPPING and part.discards_previous:
             staging = replace(operation, phase=OperationPhase.STAGING)
-            await _stage(execs, restore, build_job(execs.store.tables, staging, restore), upload)
-        result = await run_job(execs, node_id, job)
+            stage = build_job(execs.store.tables, staging, restore)
+            await _stage(execs, restore, stage, principal, upload)
+        result = await run_job(execs, node_id, job, principal)
     except CallError as error:
         return JobResult(
             error=error.message or "the job failed",
@@ -82,17 +85,21 @@ async def run_current_job(
     return JobResult(retained=next(iter(result.retained), None))
 
 
-async def _must_discard(execs: ExecProxy, restore: Restore, stage: BackupJob) -> bool:
+async def _must_discard(
+    execs: ExecProxy, restore: Restore, stage: BackupJob, principal: Principal
+) -> bool:
     part = restore.parts[restore.part_index]
     is_staged = bool(stage.retained_id) or (part.is_archive and restore.is_load_started)
     if part.discards_previous or is_staged or not restore.no_retain:
         return part.discards_previous
     assert restore.node_id is not None, stage.operation_id
     check = replace(stage, action=BackupAction.CHECK_SPACE)
-    return (await run_job(execs, restore.node_id, check)).must_discard
+    return (await run_job(execs, restore.node_id, check, principal)).must_discard
 
 
-async def _stage(execs: ExecProxy, restore: Restore, job: BackupJob, upload: Upload | None) -> None:
+async def _stage(
+    execs: ExecProxy, restore: Restore, job: BackupJob, principal: Principal, upload: Upload | None
+) -> None:
     view, part = execs.store.tables, restore.parts[restore.part_index]
     assert restore.node_id is not None, job.operation_id
     archive = replace(job, action=BackupAction.STAGE_ARCHIVE)
@@ -103,9 +110,9 @@ async def _stage(execs: ExecProxy, restore: Restore, job: BackupJob, upload: Upl
         holder = require_holder(view, get_volume(view, part), copy)
         action = BackupAction.EXPORT_RETAINED
         export = replace(job, action=action, engine=copy.engine, retained_id=copy.id, copy=None)
-        await run_pipe(execs, (holder.id, export), (restore.node_id, archive))
+        await run_pipe(execs, (holder.id, export), (restore.node_id, archive), principal)
     else:
-        await run_job(execs, restore.node_id, job)
+        await run_job(execs, restore.node_id, job, principal)
 
 
 def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
@@ -121,7 +128,6 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         driver_options=volume.driver_options,
         engine=part.engine,
         copy=expect_copy(volume, restore.node_id, part.engine),
-        is_confined=is_limited(act_for(Transaction(view, 0), operation.author)),
         is_dump=part.is_dump,
         size_bytes=part.size_bytes,
         discard_previous=part.discards_previous,
@@ -149,9 +155,18 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         others = {*list_mounted_paths(view, part), *(dump.path for dump in part.dumps)} - {path}
         job = replace(job, emptied_paths=(path,), mounted_paths=tuple(sorted(others)))
     if is_load:
-        task, is_confined = _get_task(view, restore)
-        job = replace(job, task_id=task.id, command=restore.load_command, is_confined=is_confined)
+        job = replace(job, task_id=_get_task(view, restore).id, command=restore.load_command)
     return job
+
+
+def derive_job_principal(view: View, operation: Operation, restore: Restore) -> Principal:
+    """Return the principal of the current phase's job. Raises CallError if its task is gone."""
+    principal = principal_of(operation.author)
+    if operation.phase not in (OperationPhase.LOADING, OperationPhase.CHECKING):
+        return principal
+    task = _get_task(view, restore)
+    revision = view.get(Revision, revision_id(task.service_id, task.revision))
+    return principal.limited_by(revision_principal(view, revision))
 
 
 def _prefers_survivors(view: View, operation: Operation, part: RestorePart) -> bool:
@@ -161,16 +176,16 @@ def _prefers_survivors(view: View, operation: Operation, part: RestorePart) -> b
     return recovery is not None and not (recovery.is_time_chosen or part.was_partial)
 
 
-def _get_task(view: View, restore: Restore) -> tuple[Task, bool]:
-    """Return the task of the current run, and whether it has only a deployer's permissions."""
+def _get_task(view: View, restore: Restore) -> Task:
+    """Return the task of the current run."""
     task = runs.get_task(view, restore)
     if task is None:
         raise failed_precondition("the temporary task was removed")
-    return task, find(view, Revision, revision_id(task.service_id, task.revision)).is_confined
+    return task
 
 
-async def _run_check(execs: ExecProxy, restore: Restore) -> JobResult:
-    task, is_confined = _get_task(execs.store.tables, restore)
+async def _run_check(execs: ExecProxy, restore: Restore, principal: Principal) -> JobResult:
+    task = _get_task(execs.store.tables, restore)
     sessions, stream = execs.leader.dispatcher, _OutputTail()
     if sessions is None or task.node_id is None:
         raise CallError(Code.UNAVAILABLE, "this manager is not the leader")
@@ -178,7 +193,7 @@ async def _run_check(execs: ExecProxy, restore: Restore) -> JobResult:
         stream_id=execs.env.ids.new_id(),
         task_id=task.id,
         spec=ExecSpec(argv=("/bin/sh", "-ec", restore.check)),
-        is_confined=is_confined,
+        principal=principal,
     )
     try:
         execution = execs.run_on_node(stream, task.node_id, request, sessions)

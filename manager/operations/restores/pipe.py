@@ -8,6 +8,7 @@ from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecInput, ExecMessage, ExecOutput, ExecStreamRequest
+from skep.domain.principal import Principal
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -39,11 +40,11 @@ class _Target(NullStream):
         return await self._source.frames.get()
 
 
-async def run_pipe(execs: ExecProxy, export: Work, stage: Work) -> None:
+async def run_pipe(execs: ExecProxy, export: Work, stage: Work, principal: Principal) -> None:
     """Run a job with the output of another one as its input. Raises the errors of `run_job`."""
     source, env = _Source(), execs.env
-    sending = env.spawn("restore/pipe/out", _run(execs, source, export))
-    receiving = env.spawn("restore/pipe/in", _run(execs, _Target(source), stage))
+    sending = env.spawn("restore/pipe/out", _run(execs, source, export, principal))
+    receiving = env.spawn("restore/pipe/in", _run(execs, _Target(source), stage, principal))
     try:
         await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
         # A node that has already staged the archive does not read it again.
@@ -55,12 +56,14 @@ async def run_pipe(execs: ExecProxy, export: Work, stage: Work) -> None:
         await asyncio.wait((sending, receiving))
 
 
-async def _run(execs: ExecProxy, stream: NullStream, work: Work) -> CallError | None:
+async def _run(
+    execs: ExecProxy, stream: NullStream, work: Work, principal: Principal
+) -> CallError | None:
     (node_id, job), sessions = work, execs.leader.dispatcher
     subject = f"node {node_name(execs.store.tables, node_id)}"
     if sessions is None or sessions.session_of(node_id) is None:
         return CallError(Code.UNAVAILABLE, f"{subject} is not connected")
-    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), backup=job)
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), principal=principal, backup=job)
     try:
         await execs.env.clock.within(
             JOB_LIMIT_S, execs.run_on_node(stream, node_id, request, sessions)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -127,8 +128,8 @@ class RetainedCopyReaper(Reconciler):
             for copy in (copy for copy in store.copies if copy.is_deleting):
                 log.info("volume=%s retained=%s deleting", volume.name, copy.id)
                 deletion = replace(job, action=BackupAction.DELETE_RETAINED, retained_id=copy.id)
-                await run_job(self._execs, store.node_id, deletion)
-            listing = (await run_job(self._execs, store.node_id, job)).retained
+                await run_job(self._execs, store.node_id, deletion, CLUSTER_PRINCIPAL)
+            listing = (await run_job(self._execs, store.node_id, job, CLUSTER_PRINCIPAL)).retained
             await self._update(
                 volume, lambda tx, row: retention.apply_listing(row, store, listing, tx.now_ns)
             )

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from skep.api import codec
+from skep.domain.identity import current_caller
 from skep.domain.messages.execution import ExecMessage, ExecStreamRequest, ReleasePackage
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.upgrades import Upgrade
@@ -19,6 +20,7 @@ from skep.errors import CallError, Code, Retryable
 from skep.manager.cluster.leader.client import catch_up
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.operations.core.step import Step, list_states
@@ -58,7 +60,11 @@ class UpgradeProxy:
             raise CallError(Code.UNAVAILABLE, f"node {node.name} is not connected")
         log.info("operation=%s node=%s sha256=%s", operation_id, node.name, package.sha256)
         self.execs.note(METHOD, node.name, "")
-        message = ExecStreamRequest(stream_id=self.execs.env.ids.new_id(), package=package)
+        message = ExecStreamRequest(
+            stream_id=self.execs.env.ids.new_id(),
+            principal=caller_principal(current_caller.get()),
+            package=package,
+        )
         gated = _GatedUpload(stream, lambda: self._start_installation(operation_id, node, package))
         self._uploads.add(key)
         try:

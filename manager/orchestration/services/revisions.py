@@ -11,6 +11,7 @@ from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
 from skep.domain.claims import claims_after
 from skep.domain.ingress import is_router, ports_of
+from skep.domain.principal import Principal
 from skep.domain.releases import release_identity
 from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Node
@@ -28,7 +29,7 @@ from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference, content_of
 from skep.domain.updates import find_obstacle, resolve_policy
-from skep.manager.database.store.core.authors import author_of, is_limited
+from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images
@@ -544,13 +545,13 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
             task_revision=service.task_revision,
             note=note,
             author=author_of(tx),
-            is_confined=is_confined(tx, service, service.spec),
+            principal=derive_principal(tx, service, service.spec),
         )
     )
 
 
-def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> bool:
-    """Return whether the task configuration in `spec` was authored by a deployer.
+def derive_principal(tx: Transaction, service: Service | None, spec: ServiceSpec) -> Principal:
+    """Return the author of the task configuration in `spec`, which the transaction stores.
 
     `service` is None for a new service. Scaling, restarting and rolling back never change the
     result. An admin takes over a deployer's service only by changing its mounts, since other
@@ -560,25 +561,23 @@ def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> 
     earlier = sorted(rows, key=lambda row: row.number, reverse=True)
     for row in earlier:
         if same_tasks(row.spec, spec):
-            return row.is_confined
-    mounts = spec.task.run.mounts
-    if is_limited(tx.caller) or any(
-        row.is_confined and row.spec.task.run.mounts == mounts for row in earlier[:1]
-    ):
-        return True
+            return row.principal
+    principal = caller_principal(tx.caller)
+    if earlier and earlier[0].spec.task.run.mounts == spec.task.run.mounts:
+        principal = principal.limited_by(earlier[0].principal)
     stack = None if service is None else tx.get(Stack, service.stack_id or "")
-    if stack is None:
-        return False
-    current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    return current is not None and is_confined_in(current, spec)
+    current = stack and tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    return limit_by_stack_revision(principal, current, spec) if current else principal
 
 
-def is_confined_in(revision: StackRevision, spec: ServiceSpec) -> bool:
-    """Return whether a stack revision has a matching deployer-authored service.
-
-    Services are matched by name and mounts.
-    """
-    return spec.name in revision.confined_services and any(
+def limit_by_stack_revision(
+    principal: Principal, revision: StackRevision, spec: ServiceSpec
+) -> Principal:
+    """Limit a principal by the deployer who wrote a service with the same name and mounts."""
+    entry = next((entry for entry in revision.principals if entry.service == spec.name), None)
+    if entry is not None and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
         for old in revision.spec.services
-    )
+    ):
+        return principal.limited_by(entry.principal)
+    return principal

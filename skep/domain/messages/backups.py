@@ -97,8 +97,6 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     driver_options: Pairs = ()
     engine: str = ""
     """The engine that has the volume. Only staging creates a missing volume."""
-    is_confined: bool = False
-    """Whether the job runs with a deployer's permissions."""
     copy: ExpectedCopy | None = None
     """If set, the job fails unless the node has this copy."""
     repository: Repository | None = None

@@ -13,6 +13,7 @@ from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.peers import PeerLink, StoreJob
+from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.spec.autoscale import QueueSpec
 
@@ -44,10 +45,6 @@ class ExecSpec(Struct, frozen=True, kw_only=True):
     working_dir: str = ""
     env: Pairs = ()
     size: TerminalSize | None = None
-    is_confined: bool = False
-    """Whether the command was specified by a deployer. If so, it is rejected in tasks that mount an
-    admin-only volume, even if an admin runs it.
-    """
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True):
@@ -161,10 +158,6 @@ class VolumeJob(Struct, frozen=True, kw_only=True):
     driver_options: Pairs = ()
     engine: str = ""
     """For a transfer, the engine that stores the volume."""
-    is_confined: bool = False
-    """Whether the caller is a deployer. Deployers may not use engine volumes that grant host
-    access.
-    """
     copy: ExpectedCopy | None = None
     """If set, the job fails unless the node has this copy."""
     transfer: VolumeTransfer | None = None
@@ -205,8 +198,6 @@ class TaskJob(Struct, frozen=True, kw_only=True):
     """Docker API parameters for the operation."""
     port: int = 0
     """For CONNECT, the TCP port."""
-    is_confined: bool = False
-    """For CONNECT, whether the caller is a deployer. Set by the leader."""
     position: int = 0
     """For ATTACH, the number of outputs that the client has already received."""
     streams: ExecSpec | None = None
@@ -298,6 +289,7 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
 
     stream_id: str
     """A random ID that is shared only with the receiving worker."""
+    principal: Principal
     task_id: TaskId = TaskId("")
     """The task in which to run `spec`. Empty for all other operations."""
     spec: ExecSpec = ExecSpec(argv=())
@@ -305,10 +297,6 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     volume: VolumeJob | None = None
     job: TaskJob | None = None
     push: PushJob | None = None
-    is_confined: bool = False
-    """Whether a deployer is running a command or copying files. If so, the request is rejected for
-    tasks that mount an engine volume with host access.
-    """
     backup: BackupJob | None = None
     store: StoreJob | None = None
     queue: QueueJob | None = None

@@ -6,11 +6,13 @@ All counters are cumulative, so a lost response loses no data.
 from __future__ import annotations
 
 from skep.domain.base import ServiceId, Struct, TaskId
+from skep.domain.principal import Principal
 
 
 class MetricsRequest(Struct, frozen=True, kw_only=True):
     """Requests a node's current counters."""
 
+    principal: Principal
     request_id: str = ""
     task_ids: tuple[TaskId, ...] = ()
     """The tasks for which to report CPU time."""

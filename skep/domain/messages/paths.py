@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.principal import Principal
 from skep.domain.rows.copies import LocalCopy
 
 PROBE_ATTRIBUTE = "paths.probe"
@@ -32,6 +33,7 @@ class PathRequest(Struct, frozen=True, kw_only=True):
     """Requests the state of absolute paths on a node."""
 
     request_id: str
+    principal: Principal
     paths: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
     """Names of volumes to look for in the node's engines."""

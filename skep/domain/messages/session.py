@@ -24,6 +24,7 @@ from skep.domain.messages.livemetrics import (
 )
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.paths import PathRequest, PathResponse
+from skep.domain.principal import Principal
 from skep.domain.rows.copies import CopyReport, ExpectedCopy
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
@@ -110,6 +111,7 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
     """Requests that the node's engine resolve an image name at its registry."""
 
     request_id: str
+    principal: Principal
     image: str
     credentials: RegistryCredentials | None = None
 
@@ -186,14 +188,11 @@ class Assignment(Struct, frozen=True, kw_only=True):
 
     task: Task
     spec: ServiceSpec
+    principal: Principal
+    """The author of the spec, including its probes and hooks. Never an admin in a preview."""
     stack: str = ""
     is_preview: bool = False
     """Whether the stack is a preview, whose processes never run as root by default."""
-    is_confined: bool = False
-    """Whether the task's spec comes from a deployer or a preview. Such a task is limited to the
-    host access that its spec declares explicitly, and cannot escalate through an existing volume or
-    a template.
-    """
     host_paths: tuple[HostPath, ...] = ()
     """The bind mount sources that the worker verifies or creates. Their nodes are omitted."""
     copies: tuple[ExpectedCopy, ...] = ()
@@ -289,6 +288,7 @@ class LogStreamRequest(Struct, frozen=True, kw_only=True):
     """
 
     stream_id: str
+    principal: Principal
     tasks: tuple[TaskLogRequest, ...]
     tail: int | None = None
     since_ns: int | None = None

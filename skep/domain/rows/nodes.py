@@ -9,6 +9,7 @@ from typing import NamedTuple
 from skep.domain.address import VXLAN_PORT, WIREGUARD_PORT, is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup, replace
 from skep.domain.mesh import MeshLocation
+from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.datapaths import PathFault
 from skep.domain.rows.objects import Object
@@ -176,16 +177,14 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
 
     id: VolumeId
     name: str
+    principal: Principal
+    """Who removed the volume. An admin-only engine volume is deleted only for an admin."""
     engine: str = ""
     """The engine of the tasks that used the volume on the node, or "" if unknown."""
     problem: str = ""
     """Why the last attempt to delete the files failed."""
     owner: str = ""
     """The deployer that the volume was charged to, if any."""
-    is_confined: bool = False
-    """Whether the volume was removed by a deployer. If so, admin-only engine volumes are not
-    deleted.
-    """
     requested_at_ns: int = 0
     """Tells the deletions of one volume apart. A node can have several copies of it over time."""
     spares_retained: bool = False
@@ -233,6 +232,7 @@ class NodeReboot(Struct, frozen=True, kw_only=True):
     """The state of a node that has been drained for a reboot."""
 
     id: str
+    principal: Principal
     availability: Availability
     """The availability to restore afterward."""
     may_stop_tasks: bool = False

@@ -27,6 +27,7 @@ from skep.domain.base import (
     replace,
 )
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
+from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.copies import (
@@ -364,8 +365,8 @@ class Revision(Object, frozen=True, kw_only=True):
     owner: str = ""
     author: str = ""
     """The user who created the revision, such as "deployer anna"."""
-    is_confined: bool = False
-    """Whether the task spec comes from a deployer; see `Assignment.is_confined`."""
+    principal: Principal = UNKNOWN_PRINCIPAL
+    """The author of the task spec. Scaling, restarts and rollbacks do not change it."""
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):

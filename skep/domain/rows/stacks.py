@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import NodeId, StackId, Struct
+from skep.domain.principal import Principal
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
@@ -117,6 +118,13 @@ class RevisionOutcome(enum.Enum):
     """A manual or automatic rollback replaced it."""
 
 
+class ServicePrincipal(Struct, frozen=True, kw_only=True):
+    """The author of a service in a stack revision."""
+
+    service: str
+    principal: Principal
+
+
 class StackRevision(Object, frozen=True, kw_only=True):
     """A current or earlier spec of a stack, with the IDs of its configs and secrets."""
 
@@ -134,9 +142,9 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """
     is_automatic: bool = False
     """Whether an automatic rollback created it, rather than a deploy."""
-    confined_services: tuple[str, ...] = ()
-    """The services whose specs come from a deployer; see `Revision.is_confined`. A rollback needs
-    this to recreate a removed service, because the service's own revisions no longer exist.
+    principals: tuple[ServicePrincipal, ...] = ()
+    """The deployers who wrote its services; see `Revision.principal`. A rollback needs them to
+    recreate a removed service, because the service's own revisions no longer exist.
     """
     author: str = ""
     """The user who deployed it, such as "deployer anna"."""

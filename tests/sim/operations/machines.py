@@ -26,6 +26,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE, StoreJob
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import RepositoryLocation
 from skep.domain.rows.nodes import (
     REBOOT_ATTRIBUTE,
@@ -358,10 +359,10 @@ class _Backend(FakeBackend):
         return sessions is not None and sessions.session_of(node_id) is not None
 
     async def save_volume(
-        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob
+        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob, principal: Principal
     ) -> SavedSnapshot:
         try:
-            result = await run_job(self._execs, node_id, replace(job, repository=None))
+            result = await run_job(self._execs, node_id, replace(job, repository=None), principal)
         except CallError as error:
             raise BackupFailed(error.message) from None
         self.repositories[location.path][result.snapshot_id] = FakeSnapshot(job.operation_id)

@@ -16,6 +16,7 @@ from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.operations import (
     Operation,
@@ -76,7 +77,9 @@ class _Nodes:
         if self.content and is_incomplete.get(name):
             self._cluster.world.problem(f"violation: {name} started without complete data")
 
-    async def run_job(self, execs: object, node_id: NodeId, job: BackupJob) -> BackupResult:
+    async def run_job(
+        self, execs: object, node_id: NodeId, job: BackupJob, principal: Principal
+    ) -> BackupResult:
         await asyncio.sleep(self._rng.uniform(0.0, 0.05))
         if not self._cluster.world.nodes[node_id].is_up:
             raise CallError(Code.UNAVAILABLE, "the node is not connected")

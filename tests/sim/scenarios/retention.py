@@ -10,6 +10,7 @@ from unittest import mock
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult, RetainedFiles
+from skep.domain.principal import Principal
 from skep.errors import CallError, Code
 from skep.manager.operations.restores import jobs, reaper
 from skep.manager.operations.restores.core import retention
@@ -36,7 +37,9 @@ class _Disks:
         for worker in cluster.workers:
             worker.volumes.notes = (*worker.volumes.notes, *NODE_ATTRIBUTES)
 
-    async def run_job(self, execs: object, node_id: NodeId, job: BackupJob) -> BackupResult:
+    async def run_job(
+        self, execs: object, node_id: NodeId, job: BackupJob, principal: Principal
+    ) -> BackupResult:
         now = self._world.now()
         if not self._world.nodes[node_id].is_up:
             raise CallError(Code.UNAVAILABLE, "the node is not connected")

@@ -13,6 +13,7 @@ from functools import partial
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId
 from skep.domain.messages.session import Assignment, TaskReport
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Revision, Task, revision_id
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook
@@ -135,7 +136,7 @@ class Engines:
     def _add_task(self, task: Task) -> None:
         row = self.stage.store.tables.get(Revision, revision_id(task.service_id, task.revision))
         assert row is not None, task
-        assignment = Assignment(task=task, spec=row.spec)
+        assignment = Assignment(task=task, spec=row.spec, principal=CLUSTER_PRINCIPAL)
         mounts = row.spec.task.run.mounts
         shared = {mount.target: self.shared.setdefault(mount.source, set()) for mount in mounts}
         machine = TaskMachine(assignment, task.status, partial(self._blocker, task.node_id))

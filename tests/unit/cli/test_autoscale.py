@@ -205,7 +205,7 @@ def test_quota_capacity_and_maximum(shell: Shell, queue: Queue) -> None:
     succeed(shell, f"deploy {file(shell)}")
     succeed(shell, f"service update --reserve-cpu 3 {NAME}")
     queue.expect(1000, 2)
-    assert queue.sources[-1].is_confined
+    assert not queue.sources[-1].principal.is_admin
     assert "cannot scale up: quota reached" in succeed(shell, f"service why {NAME}")
     shell.cluster.act_as("olga")
     succeed(shell, "user limit anna --tasks 20")

@@ -16,6 +16,7 @@ from skep.manager.operations.backups.core.coverage import find_tasks
 from skep.manager.operations.backups.core.series import match_copies, sync_volume
 from skep.manager.operations.backups.core.sources import plan_job
 from tests.support.inprocess.shell import Shell
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.support.restores import add_backup
 from tests.unit.cli.test_backup_restore import Nodes, fail, succeed
 from tests.unit.cli.test_backup_restore import nodes as nodes
@@ -72,8 +73,8 @@ def test_preview_that_mounts_a_volume_does_not_prevent_its_backup(shell: Shell) 
     succeed(shell, f"deploy files --preview pr-1 -c {shell.file(READER % 'files_data')}")
     [(copy, _)] = match_copies(shell.cluster.tables, "files_data")
     assert len(list(find_tasks(shell.cluster.tables, copy))) == 2
-    _, job = plan_job(shell.cluster.tables, copy, 0, lambda node_id: True)
-    assert job.is_confined
+    planned = plan_job(shell.cluster.tables, copy, 0, lambda node_id: True)
+    assert planned.principal == DEPLOYER_PRINCIPAL
 
 
 @pytest.mark.parametrize("change", ["user rm anna", "deploy bank -c {}"])

@@ -12,6 +12,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult, RetainedFiles
 from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, BackupKind
 from skep.domain.rows.copies import RETENTION_NS, RetainedCopy
 from skep.domain.rows.objects import Service, Volume
@@ -55,7 +56,9 @@ class Nodes:
         self.must_discard = False
         self.failing: dict[str, Code] = {}
 
-    async def run_job(self, execs: object, node_id: str, job: BackupJob) -> BackupResult:
+    async def run_job(
+        self, execs: object, node_id: str, job: BackupJob, principal: Principal
+    ) -> BackupResult:
         self.actions.append(job.action.value)
         self.jobs.append(job)
         if job.action.value in self.failing:

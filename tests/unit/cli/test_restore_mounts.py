@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, BackupKind, SavedDump
 from skep.domain.rows.objects import Service
 from skep.errors import Code
@@ -56,7 +57,9 @@ def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, nam
     make_mixed(shell)
     steps: list[object] = []
 
-    async def run_job(execs: object, node_id: str, job: BackupJob) -> BackupResult:
+    async def run_job(
+        execs: object, node_id: str, job: BackupJob, principal: Principal
+    ) -> BackupResult:
         if job.action is BackupAction.STAGE:
             steps.append((job.snapshot_id[0], job.emptied_paths))
         if job.action is BackupAction.LOAD_DUMP:

@@ -9,6 +9,7 @@ import pytest
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.control import ServiceView
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskStatus
 from skep.domain.rows.problems import TaskReason
@@ -574,7 +575,13 @@ UPDATING = UpdateStatus(
 
 def revision(number: int, image: str) -> Revision:
     spec = replace(SPEC, task=replace(SPEC.task, run=replace(SPEC.task.run, image=image)))
-    return Revision(id=f"web-id.{number}", service_id=WEB.id, number=number, spec=spec)
+    return Revision(
+        id=f"web-id.{number}",
+        service_id=WEB.id,
+        number=number,
+        spec=spec,
+        principal=CLUSTER_PRINCIPAL,
+    )
 
 
 PAUSED = {

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from skep.domain.base import ServiceId, StackId, VolumeId
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Object, Revision, Service, Volume, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
@@ -44,6 +45,7 @@ def make_service(spec: ServiceSpec, stack: str = "shop", **fields: Any) -> Servi
 def make_revision(spec: ServiceSpec, number: int = 1, **fields: Any) -> Revision:
     """Return a revision of the service that `make_service` builds from `spec`."""
     service_id = ServiceId(spec.name)
+    fields.setdefault("principal", CLUSTER_PRINCIPAL)
     return Revision(
         id=revision_id(service_id, number),
         service_id=service_id,

@@ -33,6 +33,7 @@ from skep.domain.messages.session import (
     StatusesStored,
     WorkerMessage,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState, desired_order
@@ -87,7 +88,11 @@ def assignment(
     )
     run = RunSpec(command=("serve",), health=health)
     ports = (Port(target=80),) if is_published else ()
-    return Assignment(task=task, spec=ServiceSpec(name="web", task=TaskSpec(run=run), ports=ports))
+    return Assignment(
+        task=task,
+        spec=ServiceSpec(name="web", task=TaskSpec(run=run), ports=ports),
+        principal=CLUSTER_PRINCIPAL,
+    )
 
 
 # ------------------------------------------------------------------------------------- engine

@@ -154,7 +154,7 @@ async def _start_command(
 ) -> AsyncIterator[_Command]:
     marker = env.ids.new_id()
     argv = ("sh", "-c", script, "sh", job.command, marker)
-    async with start(ExecSpec(argv=argv, has_input=True, is_confined=job.is_confined)) as execution:
+    async with start(ExecSpec(argv=argv, has_input=True)) as execution:
         yield _Command(env, execution, "dump" if script == _SAVE else "restore", marker)
 
 

@@ -69,7 +69,7 @@ class VolumeLocator:
                     "mount it; restore into a new volume instead"
                 )
             await docker.create_volume(job.volume)
-        directory = await docker.get_volume_directory(job.volume, is_confined=job.is_confined)
+        directory = await docker.get_volume_directory(job.volume)
         if not (directory or job.action.is_for_retained_copies):
             return None
         location = self._describe(job, MountSource(directory), is_external=is_external)

@@ -17,6 +17,6 @@ def choose_oom_score_adj(assignment: Assignment) -> int | None:
         return None if is_router(assignment.spec) else TASK_OOM_SCORE_ADJ
     # Deployers must not gain priority over other tasks. Rejecting these values would lock them out
     # of existing services. A negative value has been approved by an admin.
-    if requested >= 0 and (assignment.is_confined or assignment.is_preview):
+    if requested >= 0 and not assignment.principal.is_admin:
         return max(requested, TASK_OOM_SCORE_ADJ)
     return requested

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from skep.domain.base import NodeId, SessionId, TaskId, lookup
 from skep.domain.messages.logs import LogEvent, LogLine, ReadLogsRequest
 from skep.domain.messages.session import LogPage, LogStreamRequest, TaskLogRequest
+from skep.domain.principal import Principal
 from skep.domain.rows.objects import Task
 from skep.manager.api.logs.core.selector import (
     LogAvailability,
@@ -92,9 +93,12 @@ class _TaskLog:
 class LogSubscription:
     """Merges the logs of the selected tasks from all their nodes for one client."""
 
-    def __init__(self, request: ReadLogsRequest, selection: Selection, ids: Ids) -> None:
+    def __init__(
+        self, request: ReadLogsRequest, selection: Selection, principal: Principal, ids: Ids
+    ) -> None:
         self._request = request
         self._selection = selection
+        self._principal = principal
         self._ids = ids
         self._task_logs: dict[TaskId, _TaskLog] = {}
         self._requests: dict[str, NodeRequest] = {}
@@ -248,6 +252,7 @@ class LogSubscription:
         assert session_id is not None
         message = LogStreamRequest(
             stream_id=self._ids.new_id(),
+            principal=self._principal,
             tasks=tuple(
                 TaskLogRequest(task_id=task_log.task.id, position=task_log.position)
                 for task_log in tasks

@@ -22,6 +22,7 @@ from skep.domain.messages.livemetrics import (
     RouterCounters,
     ServiceCounters,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Service, Task
 from skep.manager.database.store.core.tables import View
 
@@ -82,6 +83,7 @@ def plan_requests(view: View, queries: Sequence[Query]) -> dict[NodeId, MetricsR
     }
     return {
         node_id: MetricsRequest(
+            principal=CLUSTER_PRINCIPAL,
             task_ids=tuple(task_ids.get(node_id, ())),
             service_ids=service_ids if node_id in routers else (),
         )

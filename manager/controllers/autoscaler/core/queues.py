@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
+from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
 from skep.domain.spec.service import Resources
@@ -21,6 +22,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.find import find
@@ -33,8 +35,8 @@ class QueueSource(NamedTuple):
     """A task in which the queue length can be read."""
 
     task: Task
-    is_confined: bool
-    """Whether a deployer has specified the command or URL."""
+    principal: Principal
+    """The author of the command or URL."""
 
 
 def list_sources(view: View, service: Service, watcher: Service | None) -> list[QueueSource]:
@@ -56,7 +58,7 @@ def list_sources(view: View, service: Service, watcher: Service | None) -> list[
         for number in {task.revision for task in tasks}
     }
     sources = [
-        QueueSource(task, revision.is_confined)
+        QueueSource(task, revision_principal(view, revision))
         for task in sorted(tasks, key=lambda task: (task.created_at_ns, task.id))
         if (revision := revisions[task.revision]) is not None
         and revision.spec.queue_source == service.spec.queue_source

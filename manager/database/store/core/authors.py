@@ -8,20 +8,43 @@ from __future__ import annotations
 
 from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role
+from skep.domain.principal import CLUSTER_PRINCIPAL, UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.users import AuditEntry
 from skep.manager.database.store.core.transaction import Transaction
 
 LOCAL = "manager local"
 """The author of calls that arrive without a certificate, from inside a manager's process."""
 
-UNKNOWN_USER = "(unknown)"
+SCHEDULE = "schedule"
+"""The author of operations that the cluster's own schedules start."""
+
+UNKNOWN_USER = UNKNOWN_PRINCIPAL.user
 """Placeholder name for a missing author. It is not a valid user name."""
 
 
 def author_of(tx: Transaction) -> str:
     """Return the author of a transaction's writes."""
-    identity = None if tx.caller is None else tx.caller.identity
-    return LOCAL if identity is None else f"{identity.role.value} {identity.name}"
+    return _describe(tx.caller)
+
+
+def _describe(caller: Caller | None) -> str:
+    return LOCAL if caller is None else f"{caller.identity.role.value} {caller.identity.name}"
+
+
+def principal_of(author: str) -> Principal:
+    """Return the principal of the work that an author has requested.
+
+    Every principal originates here. An author that is missing or not recognized is not an admin.
+    """
+    role, _, name = author.partition(" ")
+    if role == Role.MANAGER.value or author == SCHEDULE:
+        return CLUSTER_PRINCIPAL
+    return Principal(user=name, is_admin=role == Role.ADMIN.value) if name else UNKNOWN_PRINCIPAL
+
+
+def caller_principal(caller: Caller | None) -> Principal:
+    """Return the principal of the work that a caller requests."""
+    return principal_of(_describe(caller))
 
 
 def is_limited(caller: Caller | None) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
 from skep.domain.rows.backups import BackupRun, VolumeExport
 from skep.domain.rows.copies import RetainedCopy
@@ -125,7 +125,7 @@ def find_copy(view: View, export: VolumeExport, node_id: NodeId | None) -> Volum
 
 def plan(
     view: View, source: Source, now_ns: int, is_connected: IsConnected
-) -> tuple[NodeId, BackupJob | None]:
+) -> tuple[NodeId, sources.PlannedJob | None]:
     """Return the node that sends the data and, for a dump, its job.
 
     Raises:
@@ -134,8 +134,8 @@ def plan(
     """
     _check_complete(source)
     if source.copy is not None and source.is_dump:
-        node_id, job = sources.plan_job(view, source.copy, now_ns, is_connected)
-        return node_id, replace(job, action=BackupAction.EXPORT_DUMP)
+        dump = sources.plan_job(view, source.copy, now_ns, is_connected)
+        return dump.node_id, dump._replace(job=replace(dump.job, action=BackupAction.EXPORT_DUMP))
     if reason := diverged_reason(view, source.volume, source.node.id):
         raise BackupFailed(reason)
     if not is_connected(node_id := source.node.id):

@@ -10,6 +10,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
 from skep.domain.messages.peers import StoreJob
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, RepositoryLocation
 from skep.errors import CallError, Rejected, StreamBroken
 from skep.explain.text import printable
@@ -54,7 +55,7 @@ class ResticBackend:
             stream_id=self._execs.env.ids.new_id(),
             task_id=task.task.id,
             spec=command,
-            is_confined=command.is_confined,
+            principal=task.principal,
         )
         try:
             await self._execs.run_on_node(stream, task.node_id, request, sessions)
@@ -78,11 +79,13 @@ class ResticBackend:
             return {snapshot.id: snapshot.tags for snapshot in await restic.snapshots()}
 
     async def save_volume(
-        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob
+        self, location: RepositoryLocation, node_id: NodeId, job: BackupJob, principal: Principal
     ) -> SavedSnapshot:
         with self._translate_errors(location):
             repository = repository_for_worker(self._execs.store.tables, location)
-            result = await run_job(self._execs, node_id, replace(job, repository=repository))
+            result = await run_job(
+                self._execs, node_id, replace(job, repository=repository), principal
+            )
         return SavedSnapshot(result.snapshot_id, copy_id=result.copy_id)
 
     async def save_cluster(

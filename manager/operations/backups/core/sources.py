@@ -12,6 +12,7 @@ from typing import NamedTuple
 from skep.domain.base import NodeId, lookup, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, why_cannot_back_up
 from skep.domain.messages.execution import ExecSpec
+from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.operations import OperationWait, WaitReason
@@ -29,6 +30,7 @@ from skep.manager.operations.backups.core.coverage import (
     list_users,
 )
 from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.orchestration.volumes.divergence import diverged_reason
@@ -59,13 +61,15 @@ class RunningTask(NamedTuple):
     task: Task
     node_id: NodeId
     revision: Revision
+    principal: Principal
+    """The author of those commands."""
 
     def get_hook(self, name: str) -> ExecSpec | None:
         """Return the `before` or `after` command, if there is one."""
         command = lookup(self.revision.spec.labels, BACKUP_LABEL + name)
         if not command:
             return None
-        return ExecSpec(argv=("/bin/sh", "-c", command), is_confined=self.revision.is_confined)
+        return ExecSpec(argv=("/bin/sh", "-c", command))
 
 
 def find_running(view: View, copy: VolumeCopy) -> dict[str, RunningTask]:
@@ -78,7 +82,8 @@ def find_running(view: View, copy: VolumeCopy) -> dict[str, RunningTask]:
         if service is None or service.one_off is not None or stack_name(view, service) != stack:
             continue
         if revision is not None and task.node_id is not None:
-            running.setdefault(service.name, RunningTask(task, task.node_id, revision))
+            principal = revision_principal(view, revision)
+            running.setdefault(service.name, RunningTask(task, task.node_id, revision, principal))
     return running
 
 
@@ -107,13 +112,20 @@ def find_layout(view: View, copy: VolumeCopy) -> dumps.Layout:
     return layout._replace(problem="; ".join(filter(None, (layout.problem, *problems))))
 
 
+class PlannedJob(NamedTuple):
+    """A job, the node that runs it, and the author of the revision that defines it."""
+
+    node_id: NodeId
+    job: BackupJob
+    principal: Principal
+
+
 class PlannedDump(NamedTuple):
     """A dump that stands for `path` in a volume, and the job that saves it."""
 
     service: str
     path: str
-    node_id: NodeId
-    job: BackupJob
+    save: PlannedJob
 
 
 def plan_dumps(view: View, copy: VolumeCopy, job: BackupJob) -> list[PlannedDump]:
@@ -131,16 +143,15 @@ def plan_dumps(view: View, copy: VolumeCopy, job: BackupJob) -> list[PlannedDump
             action=BackupAction.SAVE_DUMP,
             task_id=task.task.id,
             command=task.revision.spec.backup.dump,
-            is_confined=task.revision.is_confined,
         )
-        planned.append(PlannedDump(name, path, task.node_id, dump))
+        planned.append(PlannedDump(name, path, PlannedJob(task.node_id, dump, task.principal)))
     return sorted(planned, key=lambda dump: dump.service == copy.service.name)
 
 
 def plan_job(
     view: View, copy: VolumeCopy, now_ns: int, is_connected: Callable[[NodeId], bool]
-) -> tuple[NodeId, BackupJob]:
-    """Return the node that saves a copy, and its job without a repository or operation ID.
+) -> PlannedJob:
+    """Return the job that saves a copy, without a repository or operation ID.
 
     The job saves the files, unless one dump stands for all of them.
 
@@ -150,7 +161,6 @@ def plan_job(
     volume, service = copy.volume, copy.service
     if copy.is_lost:
         raise BackupFailed(f"the volume was lost; see 'skep service recover {service.name}'")
-    revision = latest_revision(view, service.id, service.task_revision)
     engines = (place.engine for place in volume.locations if place.node_id == copy.node_id)
     job = BackupJob(
         action=BackupAction.SAVE_FILES,
@@ -159,7 +169,6 @@ def plan_job(
         driver=volume.driver,
         driver_options=volume.driver_options,
         engine=next(filter(None, engines), service.spec.task.engine),
-        is_confined=revision is None or revision.is_confined,
     )
     running = find_running(view, copy).get(service.name)
     node = _choose_node(view, copy, running)
@@ -177,16 +186,20 @@ def plan_job(
         raise BackupFailed(reason)
     check_stop(view, copy, now_ns)
     if layout.is_dump_only:
-        return planned[0].node_id, planned[0].job
-    return node.id, replace(job, emptied_paths=layout.emptied_paths, kept_paths=layout.kept_paths)
+        return planned[0].save
+    job = replace(job, emptied_paths=layout.emptied_paths, kept_paths=layout.kept_paths)
+    return PlannedJob(node.id, job, _get_principal(view, service))
+
+
+def _get_principal(view: View, service: Service) -> Principal:
+    return revision_principal(view, latest_revision(view, service.id, service.task_revision))
 
 
 def check_stop(view: View, copy: VolumeCopy, now_ns: int) -> None:
     """Raise BackupFailed or NotReady if a copy's tasks have to be stopped, but may not be."""
     if not copy.spec.stop:
         return
-    revision = latest_revision(view, copy.service.id, copy.service.task_revision)
-    if revision is None or revision.is_confined:
+    if not _get_principal(view, copy.service).is_admin:
         _check_own_tasks(view, copy)
     if wait := holds.find_hold_blocker(view, copy.volume, now_ns, copy.node_id):
         raise NotReady(describe_wait(wait), wait.reason, wait.subject)

@@ -80,7 +80,7 @@ def _dequeue(step: Step[BackupRun], series: BackupSeries) -> None:
     try:
         if copy is not None:
             copy = copy._replace(absent_services=step.state.absent_services)
-            node_id, _ = sources.plan_job(tx, copy, tx.now_ns, is_connected)
+            node_id = sources.plan_job(tx, copy, tx.now_ns, is_connected).node_id
         store_id = runs.select_store(tx, series, node_id)
         if store_id is not None and not is_connected(store_id):
             name = node_name(tx, store_id)

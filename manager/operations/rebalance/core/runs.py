@@ -20,7 +20,7 @@ from skep.domain.rows.operations import (
 )
 from skep.domain.rows.rebalance import Rebalance, TaskMove
 from skep.explain.rebalance import describe_move
-from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.authors import SCHEDULE, author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
@@ -52,7 +52,7 @@ def start(tx: Transaction, new_id: NewId, is_scheduled: bool) -> Operation:
     operation = Operation(
         id=new_id(),
         kind=OperationKind.REBALANCE,
-        author="schedule" if is_scheduled else "",
+        author=SCHEDULE if is_scheduled else "",
         claims=(claims.on_maintenance(),),
         rebalance=Rebalance(is_scheduled=is_scheduled),
     )

@@ -29,6 +29,7 @@ from skep.domain.rows.reboots import InterruptionKind, Reboot
 from skep.explain.operations import describe_wait
 from skep.explain.text import format_duration, join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims, rolling
 from skep.manager.operations.core.step import Step
@@ -93,7 +94,12 @@ def _start_drain(step: Step[Reboot], node: Node) -> None:
         step.update(pending=(*pending[1:], pending[0]), unsafe_at_ns=0)
     elif rolling.claim_node(step, node.id) and _is_clear(step, node):
         may_stop = InterruptionKind.SERVICES in pending[0].accepted
-        state = NodeReboot(id=step.id, availability=node.availability, may_stop_tasks=may_stop)
+        state = NodeReboot(
+            id=step.id,
+            principal=principal_of(step.operation.author),
+            availability=node.availability,
+            may_stop_tasks=may_stop,
+        )
         step.update(services=checks.count_available(tx, node))
         tx.update(replace(with_availability(node, Availability.DRAIN, tx.now_ns), reboot=state))
         step.enter(OperationPhase.DRAINING)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
+from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
@@ -12,6 +13,7 @@ from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
 from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import record_restore, record_succession
@@ -202,9 +204,9 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         if not (volume.lock or volume.locations or VolumeUsers(tx).find(volume.name)):
             tx.remove(Volume, volume.id)
     elif restore.target is RestoreTarget.SCRATCH:
-        _remove_scratch_volume(tx, restore, part)
+        _remove_scratch_volume(tx, restore, part, principal_of(step.operation.author))
     elif error and restore.target is RestoreTarget.NEW:
-        _discard_new_volume(tx, restore, part)
+        _discard_new_volume(tx, restore, part, principal_of(step.operation.author))
     elif error and part.was_partial:
         _mark_partial(tx, restore, part)
 
@@ -251,17 +253,25 @@ def _stop_users(tx: Transaction, restore: Restore) -> None:
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
 
 
-def _remove_scratch_volume(tx: Transaction, restore: Restore, part: RestorePart) -> None:
+def _remove_scratch_volume(
+    tx: Transaction, restore: Restore, part: RestorePart, principal: Principal
+) -> None:
     volume = get_volume(tx, part)
     tx.remove(Volume, volume.id)
     if (node := tx.get(Node, restore.node_id or "")) is not None:
         removed = RemovedVolume(
-            id=volume.id, name=volume.name, engine=part.engine, owner=volume.owner
+            id=volume.id,
+            name=volume.name,
+            principal=principal,
+            engine=part.engine,
+            owner=volume.owner,
         )
         tx.update(replace(node, removed_volumes=(*node.removed_volumes, removed)))
 
 
-def _discard_new_volume(tx: Transaction, restore: Restore, part: RestorePart) -> None:
+def _discard_new_volume(
+    tx: Transaction, restore: Restore, part: RestorePart, principal: Principal
+) -> None:
     """Remove the row, and no files, because the node may have had a volume with this name."""
     volume = get_volume(tx, part)
     services = (tx.named(Service, name) for name in sorted(VolumeUsers(tx).find(volume.name)))
@@ -273,6 +283,7 @@ def _discard_new_volume(tx: Transaction, restore: Restore, part: RestorePart) ->
             removed = RemovedVolume(
                 id=volume.id,
                 name=volume.name,
+                principal=principal,
                 engine=part.engine,
                 owner=volume.owner,
                 spares_retained=True,

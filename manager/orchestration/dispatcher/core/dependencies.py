@@ -24,6 +24,7 @@ from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.orchestration.volumes.copies import expect_copy, list_read_paths
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
@@ -105,13 +106,13 @@ class Dependencies:
         name = stack_name(self.view, service)
         stack = self.view.named(Stack, name) if name else None
         is_preview = stack is not None and stack.preview is not None
-        is_confined = is_preview or revision.is_confined
+        principal = revision_principal(self.view, revision)
         if spec.task.run.pre_stop != revision.spec.task.run.pre_stop:
             # These hooks are updated without replacing tasks, so they may have a different author.
             latest = latest_revision(self.view, task.service_id, task.revision)
-            is_confined |= latest is not None and latest.is_confined
+            principal = principal.limited_by(revision_principal(self.view, latest))
         host_paths = tuple(
-            replace(row, nodes=(), may_create=row.may_create and not is_confined)
+            replace(row, nodes=(), may_create=row.may_create and principal.is_admin)
             for row in host_paths_of(self.view, service, (spec,))
         )
         return Assignment(
@@ -120,7 +121,7 @@ class Dependencies:
             spec=spec,
             stack=name,
             is_preview=is_preview,
-            is_confined=is_confined,
+            principal=principal,
             staggers_kills=not spec.mode.is_job,
         )
 

@@ -138,7 +138,7 @@ def _find_former_targets(
     if not targets or not isinstance(before, Service):
         return set()
     rows = (row for row in view.revisions_of(before.id) if row.number <= before.revision)
-    is_former = any(not row.is_confined and same_tasks(row.spec, spec) for row in rows)
+    is_former = any(row.principal.is_admin and same_tasks(row.spec, spec) for row in rows)
     return targets if is_former else set()
 
 

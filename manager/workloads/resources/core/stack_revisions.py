@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Service
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.stacks import ServicePrincipal, Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import PartialRollback
 from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.revisions import is_confined, is_confined_in
+from skep.manager.orchestration.services.revisions import derive_principal, limit_by_stack_revision
 
 REVISION_HISTORY_LIMIT = 10
 # Maximum length of a message or a failure reason, in characters.
@@ -60,7 +61,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             is_checked=is_checked,
             is_automatic=is_automatic,
             is_from_docker_api=is_from_docker_api,
-            confined_services=_find_confined(tx, stack),
+            principals=tuple(_find_deployers(tx, stack)),
             author=author_of(tx),
             message="" if request is None else _one_line(request.message),
             git_commit="" if source is None else source.git_commit,
@@ -96,15 +97,15 @@ def _one_line(text: str) -> str:
     return " ".join((head if len(head) <= TEXT_LIMIT else f"{head[: TEXT_LIMIT - 3]}...").split())
 
 
-def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
-    """Return the names of a stack's deployer-authored services."""
+def _find_deployers(tx: Transaction, stack: Stack) -> Iterator[ServicePrincipal]:
+    """Yield the principals of a stack's deployer-authored services."""
     earlier = revisions_of(tx, stack)
-    return tuple(
-        spec.name
-        for spec in stack.spec.services
-        if is_confined(tx, tx.named(Service, spec.name), spec)
-        or any(is_confined_in(row, spec) for row in earlier)
-    )
+    for spec in stack.spec.services:
+        principal = derive_principal(tx, tx.named(Service, spec.name), spec)
+        for row in earlier if principal.is_admin else ():
+            principal = limit_by_stack_revision(principal, row, spec)
+        if not principal.is_admin:
+            yield ServicePrincipal(service=spec.name, principal=principal)
 
 
 def revisions_of(view: View, stack: Stack) -> list[StackRevision]:

@@ -158,15 +158,12 @@ def choose_node(
     return min(candidate_nodes(view, volume, request), key=rank)
 
 
-def build_job(
-    volume: Volume, action: VolumeAction, node_id: NodeId, *, is_confined: bool
-) -> VolumeJob:
+def build_job(volume: Volume, action: VolumeAction, node_id: NodeId) -> VolumeJob:
     """Return the job with which a node performs an action on a volume."""
     return VolumeJob(
         action=action,
         name=volume.name,
         driver=volume.driver,
         driver_options=volume.driver_options,
-        is_confined=is_confined,
         copy=expect_copy(volume, node_id),
     )

@@ -25,7 +25,7 @@ from skep.domain.volumes import is_node_local, volume_name_problem
 from skep.errors import invalid_field
 from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import caller_principal, is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
@@ -210,7 +210,7 @@ def _delete_data(
             name=row.name,
             engine=place.engine,
             owner=row.owner,
-            is_confined=is_limited(tx.caller),
+            principal=caller_principal(tx.caller),
             requested_at_ns=tx.now_ns,
             copy=expect_copy(row, place.node_id, place.engine),
             spares_retained=spares_retained,

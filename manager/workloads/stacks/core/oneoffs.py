@@ -36,10 +36,11 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import has_writable_storage, normalize_path
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import author_of, is_limited
+from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import find_excluding_runs, runs_of
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
 from skep.manager.orchestration.volumes.writers import previous_writers
@@ -305,7 +306,7 @@ def _build_labels(labels: Pairs, stack: str) -> Pairs:
 
 
 def _build_revision(tx: Transaction, service: Service, parent: Service) -> Revision:
-    """Return a run's revision. It is confined if a deployer wrote the spec or the command."""
+    """Return a run's revision. It has the least privileges of the spec and the command."""
     source = latest_revision(tx, parent.id, parent.task_revision)
     first = tx.get(Revision, revision_id(parent.id, parent.task_revision))
     return Revision(
@@ -316,8 +317,9 @@ def _build_revision(tx: Transaction, service: Service, parent: Service) -> Revis
         task_revision=1,
         note=f"run of {parent.name}",
         author=author_of(tx),
-        is_confined=is_limited(tx.caller)
-        or any(row and row.is_confined for row in (source, first)),
+        principal=caller_principal(tx.caller)
+        .limited_by(revision_principal(tx, source))
+        .limited_by(revision_principal(tx, first or source)),
     )
 
 

@@ -16,6 +16,7 @@ import pytest
 from skep.domain.base import VolumeId, pairs, replace
 from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
 from skep.domain.messages.session import NodeDirective, VolumeDeleted
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected, Retryable
@@ -103,7 +104,9 @@ def test_removal_deletes_the_files_and_the_retained_copies(tmp_path: Path, spare
     async def body(volumes: VolumeOperations) -> None:
         (volume / "file").touch()
         retained.mkdir(parents=True)
-        removed = RemovedVolume(id=VolumeId("v"), name="data", engine=PROCESS)
+        removed = RemovedVolume(
+            id=VolumeId("v"), name="data", engine=PROCESS, principal=CLUSTER_PRINCIPAL
+        )
         remove = volumes.remove_retained if spared == "files" else volumes.remove
         await remove(replace(removed, spares_retained=spared == "retained"))
         assert (volume / "file").exists() == (spared == "files")
@@ -118,7 +121,9 @@ def test_removed_volume_is_deleted_by_engine_that_owned_it(
     volume = tmp_path / "volumes/data"
 
     async def body(volumes: VolumeOperations) -> None:
-        removed = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER)
+        removed = RemovedVolume(
+            id=VolumeId("v"), name="data", engine=DOCKER, principal=CLUSTER_PRINCIPAL
+        )
         # Docker is not available in this test.
         with pytest.raises(Retryable):
             await volumes.remove(removed)
@@ -202,7 +207,7 @@ def test_removed_volume_with_invalid_name_is_confirmed_without_deletion() -> Non
         removals = VolumeRemovals(
             new_env(), remove, lambda: mock.Mock(tasks=()), reports.put_nowait
         )
-        removed = RemovedVolume(id=VolumeId("v"), name="a/../data")
+        removed = RemovedVolume(id=VolumeId("v"), name="a/../data", principal=CLUSTER_PRINCIPAL)
         removals.apply_directive(mock.Mock(NodeDirective, removed_volumes=(removed,)))
         running = asyncio.create_task(removals.run())
         assert await reports.get() == VolumeDeleted(id=removed.id)

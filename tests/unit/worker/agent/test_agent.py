@@ -18,6 +18,7 @@ from skep.domain.messages.session import (
     ManagerAddresses,
     TaskLogRequest,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.stopping import StopPolicy, with_stop_policy
@@ -445,7 +446,9 @@ def test_logs_use_separate_streams_until_canceled() -> None:
         harness.machine.write("t1", 1, "one")
         tasks = (TaskLogRequest(task_id=TaskId("t1")),)
         for stream_id in ("o1", "o2"):
-            request = LogStreamRequest(stream_id=stream_id, tasks=tasks, follow=True)
+            request = LogStreamRequest(
+                stream_id=stream_id, tasks=tasks, follow=True, principal=CLUSTER_PRINCIPAL
+            )
             await harness.m1.send(LeaderMessage(logs=request))
         await harness.until("both", lambda: pages.count("one") == 2)
         assert {"w1 o1", "w1 o2"} <= set(pages)

@@ -11,18 +11,20 @@ import pytest
 from skep.domain.base import VolumeId, replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.execution import TransferStep, VolumeAction, VolumeJob, VolumeTransfer
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.worker.storage.core.copies import ForeignMount
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.copies.test_identity import Node, node, run
 
 __all__ = ["node"]
 
 IN_USE = "in use by a container that Skep does not manage"
 REPLACING = (BackupAction.STAGE, BackupAction.STAGE_ARCHIVE, BackupAction.SWAP)
-REMOVED = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER)
+REMOVED = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER, principal=CLUSTER_PRINCIPAL)
 
 
 def test_only_an_admins_recovery_replaces_unknown_files(node: Node) -> None:
@@ -31,10 +33,10 @@ def test_only_an_admins_recovery_replaces_unknown_files(node: Node) -> None:
             with pytest.raises(Rejected, match="does not know; restore into another volume"):
                 await node.run_job(action)
             with pytest.raises(Rejected, match="only admins"):
-                await node.run_job(action, replaces_unknown=True, is_confined=True)
+                await node.run_job(action, replaces_unknown=True, principal=DEPLOYER_PRINCIPAL)
         with pytest.raises(Rejected, match="only admins"):
-            await node.run_job(BackupAction.EXPORT_RETAINED, is_confined=True)
-        await node.run_job(BackupAction.REVERT, is_confined=True)
+            await node.run_job(BackupAction.EXPORT_RETAINED, principal=DEPLOYER_PRINCIPAL)
+        await node.run_job(BackupAction.REVERT, principal=DEPLOYER_PRINCIPAL)
         assert (await node.look()).id == ""
         await node.run_job(BackupAction.SWAP, replaces_unknown=True)
 
@@ -99,11 +101,13 @@ def test_a_foreign_container_blocks_moves_and_deletions(node: Node) -> None:
         moves = (replace(job, transfer=VolumeTransfer(step=step)) for step in TransferStep)
         for blocked in (*moves, replace(job, action=VolumeAction.DELETE)):
             with pytest.raises(Rejected, match=IN_USE):
-                await node.jobs.start_volume_job(work, blocked)
+                await node.jobs.start_volume_job(work, blocked, CLUSTER_PRINCIPAL)
         with pytest.raises(Retryable, match=IN_USE):
             await node.jobs.remove(work, REMOVED)
         work.assert_not_called()
-        await node.jobs.start_volume_job(work, replace(job, action=VolumeAction.EXPORT))
+        await node.jobs.start_volume_job(
+            work, replace(job, action=VolumeAction.EXPORT), CLUSTER_PRINCIPAL
+        )
 
     run(check)
 

@@ -18,6 +18,7 @@ from skep.domain import bundles
 from skep.domain.base import TaskId, VolumeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import ExecOutput, TransferStep, VolumeAction
+from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.copies import ExpectedCopy, LocalCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER
@@ -33,6 +34,7 @@ from skep.worker.engine.docker.core.project import DIRECTORY
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters import markers
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy, Marker
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 TASK = TaskId("t1")
@@ -98,7 +100,12 @@ class Node:
         return target
 
     async def run_job(
-        self, action: BackupAction, work: Callable[[], object] = tuple, saved: str = "", **keys: Any
+        self,
+        action: BackupAction,
+        work: Callable[[], object] = tuple,
+        saved: str = "",
+        principal: Principal = CLUSTER_PRINCIPAL,
+        **keys: Any,
     ) -> BackupResult:
         async def run(stdin: AsyncIterator[bytes]) -> Outputs:
             work()
@@ -108,7 +115,7 @@ class Node:
             return GeneratorExecution(run)
 
         job = BackupJob(action=action, operation_id="op", volume="data", engine=DOCKER, **keys)
-        output = await (await self.jobs.start_backup_job(start, job)).receive()
+        output = await (await self.jobs.start_backup_job(start, job, principal)).receive()
         if output.problem:
             raise Rejected(output.problem)
         return codec.decode(BackupResult, output.data)
@@ -233,9 +240,11 @@ def test_unknown_files_are_neither_deleted_nor_read_by_deployers(node: Node) -> 
         shutil.rmtree(node.data.parent)
 
     async def check() -> None:
-        removed = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER)
+        removed = RemovedVolume(
+            id=VolumeId("v"), name="data", engine=DOCKER, principal=CLUSTER_PRINCIPAL
+        )
         with pytest.raises(Rejected, match="only admins"):
-            await node.run_job(BackupAction.SAVE_FILES, is_confined=True)
+            await node.run_job(BackupAction.SAVE_FILES, principal=DEPLOYER_PRINCIPAL)
         await node.jobs.remove(delete, removed)
         copy = ExpectedCopy(name="data", id=await node.claim())
         await node.jobs.remove(delete, replace(removed, copy=replace(copy, id="other")))

@@ -11,6 +11,7 @@ from skep.domain.messages.session import (
     RegistryCredentials,
     WorkerMessage,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.requests.exec import ExecRunner
@@ -35,7 +36,9 @@ class Resolver:
 
 
 def image_request(image: str, login: RegistryCredentials | None = LOGIN) -> ImageRequest:
-    return ImageRequest(request_id=f"of {image}", image=image, credentials=login)
+    return ImageRequest(
+        request_id=f"of {image}", image=image, credentials=login, principal=CLUSTER_PRINCIPAL
+    )
 
 
 def test_each_request_gets_digest_or_error() -> None:

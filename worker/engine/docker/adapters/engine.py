@@ -52,7 +52,7 @@ from skep.worker.engine.docker.core.description import (
     find_unsupported_reason,
 )
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
-from skep.worker.engine.docker.core.mounts import as_mount, find_node_access
+from skep.worker.engine.docker.core.mounts import find_node_access
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
@@ -156,12 +156,10 @@ class DockerEngine:
         except ApiError as error:
             raise Retryable(f"failed to create volume {name}: {error}") from error
 
-    async def get_volume_directory(self, name: str, *, is_confined: bool = False) -> str:
+    async def get_volume_directory(self, name: str) -> str:
         """Return the directory of an engine volume, or "" if the volume does not exist.
 
-        Raises:
-            Rejected: `is_confined` is set and the volume is restricted to admins.
-            Retryable: The volume cannot be inspected.
+        Raises Retryable on failure.
         """
         try:
             volume = await self._api.get(ApiPath("volumes", name))
@@ -169,8 +167,6 @@ class DockerEngine:
             if error.status == NOT_FOUND:
                 return ""
             raise Retryable(f"failed to inspect volume {name}: {error}") from error
-        if is_confined:
-            volumes.check_volume(as_mount(volume))
         return str(volume.get("Mountpoint") or "")
 
     async def get_data_root(self) -> str:
@@ -197,6 +193,11 @@ class DockerEngine:
         """
         existing = await volumes.inspect_volume(self._api, name)
         return existing is not None and bool(find_node_access(existing))
+
+    async def check_volume(self, name: str) -> None:
+        """Raise Rejected if a volume exists and is restricted to admins, or Retryable."""
+        if (existing := await volumes.inspect_volume(self._api, name)) is not None:
+            volumes.check_volume(existing)
 
     async def check_task_volumes(self, task_id: TaskId) -> None:
         """Verify that a task uses no admin-only volume. Tasks of other engines are ignored.
@@ -314,8 +315,6 @@ class DockerEngine:
         return await probe.run(self._api, self._env, self._work, task.record.container_id, check)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
-        if run.is_confined:
-            await self.check_task_volumes(task_id)
         return await self._hooks.run(self._get(task_id), run)
 
     async def existing(self) -> Sequence[ExistingTask]:

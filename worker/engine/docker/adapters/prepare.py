@@ -114,7 +114,7 @@ class Preparer:
         capabilities = await self.api.get_capabilities()
         values = build_template_values(assignment, node, attached)
         run = expand_run(assignment.spec.task.run, values)
-        if assignment.is_confined:
+        if not assignment.principal.is_admin:
             check_expanded_run(assignment.spec.task.run, run)
         reject_unsupported(run, capabilities.unsupported)
         if self.config.host_paths is not None:
@@ -211,7 +211,7 @@ class Preparer:
             await self.work.in_thread(check_bind_sources, run.mounts)
         await self.preflight.check(run, body, record, capabilities)
         # Creating a container already copies the image's files into empty volumes.
-        checked = run.mounts if creation.assignment.is_confined else ()
+        checked = () if creation.assignment.principal.is_admin else run.mounts
         try:
             await ensure_volumes(self.api, checked)
             for volume in capabilities.volumes_to_create(body):
@@ -324,7 +324,7 @@ def _can_check_start(creation: ContainerInputs, mounts: tuple[Mount, ...]) -> bo
         return False
     # The check creates mount points, which the engine cannot do safely with concurrent writers.
     # Symlinks in an untrusted image can redirect any mount into a volume.
-    if creation.assignment.is_confined:
+    if not creation.assignment.principal.is_admin:
         return not any(mount.kind is MountKind.VOLUME and mount.source for mount in mounts)
     targets = (*(file.target for file in creation.files), *creation.image.volumes)
     return not has_mount_in_volume(mounts, targets)

@@ -220,8 +220,6 @@ class ProcessEngine:
         task = await self._get(task_id)
         if task.problem:
             return task.problem
-        if run.is_confined:
-            self._preparer.check_confined_program(task.record)
         if run.is_pre_start:
             await self._make_cgroups(task)
             self._logs.watch(task_id, task.log_directory)

@@ -103,14 +103,14 @@ class Preparer:
         spec = assignment.spec.task
         values = build_template_values(assignment, node, attached)
         run = expand_run(spec.run, values)
-        if assignment.is_confined:
+        if not assignment.principal.is_admin:
             check_expanded_run(spec.run, run)
         default = self.defaults.user
         if not default and assignment.is_preview and os.geteuid() == 0:
             default = "nobody"
         user = users.resolve_task_user(run.user, default, assignment.task.uid)
-        is_confined = assignment.is_confined and _is_unprivileged(user)
-        if is_confined:
+        is_restricted = not assignment.principal.is_admin and _is_unprivileged(user)
+        if is_restricted:
             for mount in run.mounts:
                 host.check_confined_target(mount.target, user)
         limits = spec.limits
@@ -137,7 +137,7 @@ class Preparer:
                 self._prepare_mount(mount, user, assignment.stack) for mount in run.mounts
             ),
             oom_score_adj=choose_oom_score_adj(assignment),
-            denies_unix_sockets=is_confined and self.defaults.has_containers,
+            denies_unix_sockets=is_restricted and self.defaults.has_containers,
         )
 
     def check_confined_program(self, record: TaskRecord) -> None:

@@ -23,6 +23,7 @@ from skep.domain.messages.session import (
     LogStreamRequest,
     TaskLogRequest,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
 from skep.manager.api.logs import service as readers
@@ -390,7 +391,10 @@ def test_worker_limits_concurrent_log_requests() -> None:
         for number in range(REQUESTS_LIMIT + 10):
             task_requests = (TaskLogRequest(task_id=TaskId("t-w1")),)
             publisher.start(
-                "127.0.0.9:1", LogStreamRequest(stream_id=str(number), tasks=task_requests)
+                "127.0.0.9:1",
+                LogStreamRequest(
+                    stream_id=str(number), tasks=task_requests, principal=CLUSTER_PRINCIPAL
+                ),
             )
         assert len(publisher.running) == REQUESTS_LIMIT
         publisher.running.cancel_all()

@@ -10,6 +10,7 @@ import pytest
 from skep.domain.base import NodeId, SessionId, StackId, TaskId
 from skep.domain.messages.logs import LogLine, LogStream, ReadLogsRequest
 from skep.domain.messages.session import LogPage
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.stacks import Stack
@@ -54,7 +55,9 @@ class Case:
 
     def open(self) -> None:
         selection = select(self.tables, self.request)
-        self.subscription = LogSubscription(self.request, selection, RandomIds(Random(1)))
+        self.subscription = LogSubscription(
+            self.request, selection, CLUSTER_PRINCIPAL, RandomIds(Random(1))
+        )
 
     def poll(self, elapsed_s: float = 0.0) -> list[NodeRequest]:
         self.now += elapsed_s

@@ -39,6 +39,7 @@ from skep.domain.messages.execution import (
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.peers import StoreJob
 from skep.domain.messages.session import LeaderMessage
+from skep.domain.principal import Principal
 from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.states import TaskState
@@ -155,7 +156,7 @@ class Harness:
         self.failing: set[BackupAction] = set()
         self.task_jobs: list[TaskJob] = []
 
-    async def start_volume_operation(self, job: VolumeJob) -> Echo:
+    async def start_volume_operation(self, job: VolumeJob, principal: Principal) -> Echo:
         self.jobs.append(job)
         echo = Echo(exit_code=0)
         if job.action is VolumeAction.DELETE:
@@ -163,7 +164,7 @@ class Harness:
         self.engine.echoes.append(echo)
         return echo
 
-    async def start_backup_job(self, job: BackupJob | StoreJob) -> Echo:
+    async def start_backup_job(self, job: BackupJob | StoreJob, principal: Principal) -> Echo:
         assert isinstance(job, BackupJob), job
         self.backup_jobs.append(job)
         self.engine.echoes.append(echo := Echo(exit_code=0))
@@ -173,7 +174,7 @@ class Harness:
             echo._outputs.put_nowait(ExecOutput(data=codec.encode(BackupResult()), exit_code=0))
         return echo
 
-    async def start_operation(self, job: TaskJob) -> Echo:
+    async def start_operation(self, job: TaskJob, principal: Principal) -> Echo:
         self.task_jobs.append(job)
         self.engine.echoes.append(Echo(exit_code=0))
         if job.action is TaskAction.CONNECT:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import WatchAction
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task
 from skep.domain.rows.stacks import Stack
@@ -320,7 +321,13 @@ def test_rows_are_listed_in_creation_order() -> None:
     database = Database()
     database.apply(1, write(task("t2"), service("s1"), task("t1")))
     database.apply(2, write(task("t2", slot=5)))
-    revision = Revision(id="s1.1", service_id=ServiceId("s1"), number=1, spec=service("s1").spec)
+    revision = Revision(
+        id="s1.1",
+        service_id=ServiceId("s1"),
+        number=1,
+        spec=service("s1").spec,
+        principal=CLUSTER_PRINCIPAL,
+    )
     database.apply(3, write(revision, task("t0")))
     copy = copy_via_snapshot(database)
     for instance in (database, copy):

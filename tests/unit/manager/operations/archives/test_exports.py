@@ -13,6 +13,7 @@ from skep.client import Cluster, FailedPrecondition, OperationFailed, OutcomeUnk
 from skep.domain import dumpfile
 from skep.domain.base import NodeId, pairs, replace
 from skep.domain.messages.execution import ExecOutput, ExecSpec
+from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.objects import Revision, Task, TaskStatus, Volume, revision_id
 from skep.domain.rows.operations import Operation, OperationPhase
@@ -23,7 +24,9 @@ from skep.errors import Rejected
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.adapters.backend import ResticBackend
 from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.operations.backups.core.sources import RunningTask
 from skep.runtime.env import Env
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.support.simulated import in_simulation
 from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Harness, run_scenario
 from tests.unit.manager.operations.backups.test_scheduler import MOUNT, database, volume
@@ -37,12 +40,14 @@ class Shop:
     def __init__(self, harness: Harness, cluster: Cluster) -> None:
         self.harness, self.cluster, self.store = harness, cluster, harness.execs[0].store
         self.commands: list[ExecSpec] = []
+        self.principals: list[Principal] = []
 
     @property
     def lines(self) -> list[str]:
         return [command.argv[-1] for command in self.commands]
 
-    async def run_hook(self, task: object, command: ExecSpec) -> None:
+    async def run_hook(self, task: RunningTask, command: ExecSpec) -> None:
+        self.principals.append(task.principal)
         self.commands.append(command)
         if command.argv[-1] == "false":
             raise BackupFailed("exit code 1", "task output")
@@ -65,7 +70,7 @@ class Shop:
                     number=number,
                     task_revision=task_revision,
                     spec=spec,
-                    is_confined=number > 1,
+                    principal=DEPLOYER_PRINCIPAL if number > 1 else CLUSTER_PRINCIPAL,
                 )
                 tx.create(revision)
             tx.create(replace(service, spec=spec, revision=number))
@@ -116,7 +121,7 @@ def test_task_runs_the_command_of_its_revision(task_revision: int, expected: obj
     async def body(shop: Shop) -> None:
         await shop.deploy((1, "old"), (task_revision, "new"))
         assert "possibly inconsistent" in (await shop.export()).warning
-        assert (shop.lines[0], shop.commands[0].is_confined) == expected
+        assert (shop.lines[0], not shop.principals[0].is_admin) == expected
         assert shop.lines[1:] == ["after"]
 
     run_shop(body)

@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, BackupAction, BackupJob, BackupResult
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code
 from skep.manager.operations.backups.jobs import JobFailed, run_job
@@ -40,7 +41,7 @@ def run(outcome: BackupResult | Exception | None, node_id: str = "w1") -> Backup
 
         jobs = SlowJobs(harness.worker, mock.Mock(), {}, "")
         start = mock.AsyncMock(wraps=jobs.start) if outcome else mock.AsyncMock(return_value=Echo())
-        handlers = OperationHandlers(backups=start)
+        handlers = OperationHandlers(backups=lambda job, _: start(job))
         harness.runner = ExecRunner(harness.worker, CLUSTER, NodeId("w1"), {}, handlers)
         execs, worker = harness.execs[0], node("w1")
         description = replace(worker.description, attributes=((RESTIC_ATTRIBUTE, "installed"),))
@@ -48,7 +49,7 @@ def run(outcome: BackupResult | Exception | None, node_id: str = "w1") -> Backup
             lambda tx: tx.update(replace(tx.get(Node, "w1") or worker, description=description))
         )
         try:
-            results.append(await run_job(execs, NodeId(node_id), JOB))
+            results.append(await run_job(execs, NodeId(node_id), JOB, CLUSTER_PRINCIPAL))
         except CallError as error:
             results.append(error)
         await harness.env.clock.sleep(1.0)

@@ -63,6 +63,7 @@ from skep.manager.operations.moves import driver as moves
 from skep.manager.workloads.authorization.core.permissions import check_service, stack_deployer
 from skep.runtime.env import Env
 from tests.support.fake_backups import FakeBackend, FakeSnapshot
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service, task
 from tests.unit.manager.fake_raft import FakeRaft
@@ -92,7 +93,9 @@ def database(
     run = RunSpec(command=("serve",), mounts=(mount,))
     spec = ServiceSpec(name=name, labels=pairs(labels), task=TaskSpec(run=run), backup=backup)
     row = service(name, name, spec=spec)
-    revision = Revision(id=name, service_id=row.id, number=1, spec=spec, is_confined=True)
+    revision = Revision(
+        id=name, service_id=row.id, number=1, spec=spec, principal=DEPLOYER_PRINCIPAL
+    )
     return (
         row,
         revision,
@@ -204,7 +207,7 @@ async def test_cluster_policy_saves_volumes_and_then_the_cluster(leader: Leader)
     data = ["prepare", "before db", "save", "after db", "read"]
     assert leader.backend.steps == [*cluster, *data, *cluster]
     assert leader.backups[0].is_possibly_inconsistent
-    assert leader.backend.jobs[0].is_confined
+    assert leader.backend.principals == [DEPLOYER_PRINCIPAL]
 
 
 @with_leader

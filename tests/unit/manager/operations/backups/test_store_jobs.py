@@ -12,6 +12,7 @@ from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction, BackupJob, Repository
 from skep.domain.messages.execution import ExecOutput, ExecStreamRequest
 from skep.domain.messages.peers import StoreJob
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import CallError, Code
 from skep.manager.operations.backups.store_jobs import authorize_job, run_store_job
 from skep.runtime.env import Stream, real_env
@@ -55,7 +56,9 @@ class StoringNode:
 def test_worker_has_limited_access_for_the_duration_of_its_job(action: BackupAction) -> None:
     async def test() -> None:
         node = StoringNode()
-        async with authorize_job(node.execs, N1, replace(SAVE, action=action)) as job:
+        async with authorize_job(
+            node.execs, N1, replace(SAVE, action=action), CLUSTER_PRINCIPAL
+        ) as job:
             assert job.link is not None
             assert node.job.link == replace(job.link, node_id=N1, address="")
             assert node.job.is_read_only is (action is BackupAction.STAGE)
@@ -68,7 +71,7 @@ def test_worker_has_limited_access_for_the_duration_of_its_job(action: BackupAct
 @pytest.mark.parametrize("code", [Code.FAILED_PRECONDITION, Code.UNKNOWN])
 def test_failure_of_the_store_interrupts_the_job(code: Code) -> None:
     async def back_up(node: StoringNode) -> None:
-        async with authorize_job(node.execs, N1, SAVE):
+        async with authorize_job(node.execs, N1, SAVE, CLUSTER_PRINCIPAL):
             node.errors.put_nowait(CallError(code, "full"))
             await asyncio.Event().wait()
 
@@ -79,7 +82,7 @@ def test_failure_of_the_store_interrupts_the_job(code: Code) -> None:
 
 def test_volume_is_not_saved_to_its_own_node() -> None:
     with pytest.raises(CallError, match="own node"):
-        asyncio.run(authorize_job(StoringNode().execs, N2, SAVE).__aenter__())
+        asyncio.run(authorize_job(StoringNode().execs, N2, SAVE, CLUSTER_PRINCIPAL).__aenter__())
 
 
 @pytest.mark.parametrize("output", [b"", b"[1,1]", b'[1,1,{"a":-1}]'])

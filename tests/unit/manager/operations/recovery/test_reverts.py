@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import NodeId, TaskId, VolumeId, replace
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.release_digest import release_digest
 from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.nodes import Node, RemovedVolume
@@ -33,9 +34,15 @@ def test_backups_that_the_catalog_may_have_lost_are_not_deleted(
 
 
 def test_resuming_follows_a_move_that_the_managers_have_lost() -> None:
-    pending = (RemovedVolume(id=VolumeId("earlier"), name="data"),)
+    pending = (RemovedVolume(id=VolumeId("earlier"), name="data", principal=CLUSTER_PRINCIPAL),)
     target = node("n2", newer_state=STATE, removed_volumes=pending)
-    revision = Revision(id=revision_id(WEB.id, 1), service_id=WEB.id, number=1, spec=WEB.spec)
+    revision = Revision(
+        id=revision_id(WEB.id, 1),
+        service_id=WEB.id,
+        number=1,
+        spec=WEB.spec,
+        principal=CLUSTER_PRINCIPAL,
+    )
     view = save(node(), target, WEB, revision, VOLUME).tables
     with pytest.raises(CallError, match="would use data on n2, instead of the copy on n1"):
         resume_cluster(Transaction(view, 1), RESUME, str)

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, VolumeId, pairs
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import (
     TASK_UIDS,
     Cluster,
@@ -66,7 +67,11 @@ class Harness:
         )
         revision = revision_id(row.id, 1)
         self.tables.put(row)
-        self.tables.put(Revision(id=revision, service_id=row.id, number=1, spec=spec))
+        self.tables.put(
+            Revision(
+                id=revision, service_id=row.id, number=1, spec=spec, principal=CLUSTER_PRINCIPAL
+            )
+        )
         task = Task(
             id=TaskId("t"),
             service_id=row.id,
@@ -175,7 +180,11 @@ def test_leader_allocates_uid_with_first_task_and_releases_it() -> None:
             tx.create(Cluster(id="c1", block=32))
             tx.create(row)
             number = revision_id(row.id, 1)
-            tx.create(Revision(id=number, service_id=row.id, number=1, spec=spec))
+            tx.create(
+                Revision(
+                    id=number, service_id=row.id, number=1, spec=spec, principal=CLUSTER_PRINCIPAL
+                )
+            )
             tx.create(new_task("t1", service_id=row.id))
 
         await store.update(create)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import ServiceId
 from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task
 from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.service import ServiceSpec
@@ -25,7 +26,11 @@ class FakeDependencies(Dependencies):
     passwords: dict[str, str] = field(default_factory=dict)
 
     def assignment(self, task: Task) -> Assignment | None:
-        return Assignment(task=task, spec=self.specs.get(task.service_id, service_spec()))
+        return Assignment(
+            task=task,
+            spec=self.specs.get(task.service_id, service_spec()),
+            principal=CLUSTER_PRINCIPAL,
+        )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:
         return stop_policy(self.specs.get(task.service_id, service_spec()).task.run)

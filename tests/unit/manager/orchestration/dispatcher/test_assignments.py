@@ -16,6 +16,7 @@ from skep.domain.messages.session import (
     LeaderMessage,
     RegistryCredentials,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.hooks import Hook
@@ -39,7 +40,7 @@ MIB = 1024 * 1024
 
 
 def plain_assignment(row: Task) -> Assignment:
-    return Assignment(task=row, spec=service_spec())
+    return Assignment(task=row, spec=service_spec(), principal=CLUSTER_PRINCIPAL)
 
 
 def spec_using(
@@ -109,7 +110,9 @@ def test_new_stop_policy_is_sent_for_non_terminal_tasks() -> None:
     longer = source.specs[ServiceId("a")] = replace(spec, task=replace(spec.task, run=run))
     assert sent.update(rows, source, has_new_policies=False) == []
     [change] = sent.update(rows, source)
-    assert change.assignments == (Assignment(task=rows[0], spec=longer),)
+    assert change.assignments == (
+        Assignment(task=rows[0], spec=longer, principal=CLUSTER_PRINCIPAL),
+    )
     assert sent.update(rows, source) == []
 
 

@@ -14,6 +14,7 @@ from skep.domain.messages.session import (
     VolumeDeleted,
     WorkerMessage,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import CopyReport, ExpectedCopy, LocalCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus, Volume, VolumeLocation
@@ -137,7 +138,11 @@ def test_a_new_volume_does_not_get_the_id_of_a_deleted_one() -> None:
     async def body(setup: Setup) -> None:
         stream = await connect(setup)
         await report(stream, "deleted")
-        removed = (RemovedVolume(id=VolumeId("old"), name="data", engine=ENGINE),)
+        removed = (
+            RemovedVolume(
+                id=VolumeId("old"), name="data", engine=ENGINE, principal=CLUSTER_PRINCIPAL
+            ),
+        )
         await setup.store.update(
             lambda tx: tx.update(replace(setup.node(), removed_volumes=removed))
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import ConfigId, RegistryId, SecretId, ServiceId, replace
 from skep.domain.messages.session import FileDependency, FileKind, RegistryCredentials
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Config, Registry, Revision, Secret
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
@@ -16,7 +17,11 @@ from tests.unit.manager.build import service, service_spec, task
 def test_assignment_has_allocated_or_requested_ports() -> None:
     tables = Tables()
     spec = service_spec(ports=(Port(target=80),))
-    tables.put(Revision(id="s1.1", service_id=ServiceId("s1"), number=1, spec=spec))
+    tables.put(
+        Revision(
+            id="s1.1", service_id=ServiceId("s1"), number=1, spec=spec, principal=CLUSTER_PRINCIPAL
+        )
+    )
     row = task("t1", TaskState.ASSIGNED)
     allocated = (Port(target=80, published=30000),)
     for ports, expected in ((None, spec.ports), (allocated, allocated)):
@@ -36,7 +41,13 @@ def test_task_of_earlier_revision_uses_latest_stop_policy() -> None:
     tables = Tables()
     tables.put(service(spec=new, revision=2, task_revision=2))
     for number, spec in ((1, old), (2, new)):
-        row = Revision(id=f"s1.{number}", service_id=ServiceId("s1"), number=number, spec=spec)
+        row = Revision(
+            id=f"s1.{number}",
+            service_id=ServiceId("s1"),
+            number=number,
+            spec=spec,
+            principal=CLUSTER_PRINCIPAL,
+        )
         tables.put(row)
     assignment = Dependencies(tables).assignment(task("t1", TaskState.ASSIGNED))
     assert assignment is not None

@@ -31,6 +31,7 @@ from skep.domain.messages.session import (
     TaskReport,
     WorkerMessage,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.authority import Revocation, identity_id
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState, as_unavailable
 from skep.domain.rows.objects import Cluster, Registry, Revision, Task, TaskStatus
@@ -376,7 +377,9 @@ def test_changed_credentials_are_sent_immediately_to_nodes_that_need_them() -> N
         await asyncio.sleep(0.1)
         run = RunSpec(image="r.io/app:1")
         web = service(spec=ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker")))
-        revision = Revision(id="s1.1", service_id=web.id, number=1, spec=web.spec)
+        revision = Revision(
+            id="s1.1", service_id=web.id, number=1, spec=web.spec, principal=CLUSTER_PRINCIPAL
+        )
         registry = Registry(id=RegistryId("r"), name="r.io", username="u", password="old")
         row = task("t1", TaskState.ASSIGNED, node_id=NodeId("w1"))
 
@@ -404,7 +407,9 @@ def test_new_stop_policy_reaches_running_tasks_immediately() -> None:
         stream, _ = setup.open(hello())
         await asyncio.sleep(0.1)
         web = service()
-        revision = Revision(id="s1.1", service_id=web.id, number=1, spec=web.spec)
+        revision = Revision(
+            id="s1.1", service_id=web.id, number=1, spec=web.spec, principal=CLUSTER_PRINCIPAL
+        )
         row = task("t1", TaskState.RUNNING, node_id=NodeId("w1"))
 
         def create(tx: Transaction) -> None:
@@ -437,7 +442,15 @@ def test_exclusive_tasks_are_orphaned_after_long_silence() -> None:
             for name, task_spec in specs.items():
                 spec = ServiceSpec(name=name, task=task_spec)
                 tx.create(service(name, name, spec=spec))
-                tx.create(Revision(id=f"{name}.1", service_id=ServiceId(name), number=1, spec=spec))
+                tx.create(
+                    Revision(
+                        id=f"{name}.1",
+                        service_id=ServiceId(name),
+                        number=1,
+                        spec=spec,
+                        principal=CLUSTER_PRINCIPAL,
+                    )
+                )
                 row = task(f"t-{name}", TaskState.RUNNING, node_id=NodeId("w1"))
                 tx.create(replace(row, service_id=ServiceId(name), service_name=name))
 

@@ -21,6 +21,7 @@ from skep.domain.messages.session import (
     VolumeDeleted,
     WorkerMessage,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
@@ -180,7 +181,7 @@ def test_statuses_are_acknowledged_only_after_they_are_stored() -> None:
 
 
 def image_request(number: int) -> ImageRequest:
-    return ImageRequest(request_id=f"q{number}", image="web:1")
+    return ImageRequest(request_id=f"q{number}", image="web:1", principal=CLUSTER_PRINCIPAL)
 
 
 def test_image_response_is_matched_to_its_request() -> None:

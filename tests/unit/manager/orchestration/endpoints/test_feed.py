@@ -22,6 +22,7 @@ from skep.domain.messages.endpoints import (
     project_network,
     project_node,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Node, NodeDescription, NodeState
 from skep.domain.rows.objects import (
     Attachment,
@@ -468,6 +469,7 @@ def test_hostnames_are_rendered_from_task_revision_and_node() -> None:
         number=1,
         spec=spec_with_hostname("old-{{.Task.Slot}}"),
         task_revision=1,
+        principal=CLUSTER_PRINCIPAL,
     )
     new = replace(WEB, spec=spec_with_hostname("{{.Node.Hostname}}"), revision=2, task_revision=2)
     manager = Manager()

@@ -9,6 +9,7 @@ import pytest
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, replace
 from skep.domain.messages.control import WatchAction
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Network, Object, Revision, Task, Volume, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import (
@@ -70,6 +71,7 @@ def make_revision(number: int, *ports: Port) -> Revision:
         service_id=ServiceId("s1"),
         number=number,
         spec=service_spec(ports=ports),
+        principal=CLUSTER_PRINCIPAL,
     )
 
 

@@ -14,6 +14,7 @@ from skep.domain.messages.control import DeployStackRequest, RemoveRequest
 from skep.domain.messages.files import CreateVolumeRequest, SecretView
 from skep.domain.messages.history import Annotation
 from skep.domain.options.option import with_value
+from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.objects import Cluster, ProcessPolicy
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
@@ -28,6 +29,7 @@ from skep.manager.workloads.authorization.core import permissions, targets, writ
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
 from skep.manager.workloads.authorization.core.previews.offers import check_offers
 from skep.manager.workloads.authorization.core.redaction import Redactor
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.manager.build import task
 from tests.unit.manager.states import (
     begin,
@@ -107,13 +109,13 @@ def test_rollback_restores_a_restricted_target_only_from_an_unconfined_revision(
     spec = with_value(AS_PROCESS, "task.run.mounts", (make_mount("shop_data", target="/etc"),))
     service = make_service(AS_PROCESS, revision=2)
 
-    def roll_back(*, is_confined: bool) -> None:
-        tx = begin(SHOP, service, make_revision(spec, is_confined=is_confined))
+    def roll_back(principal: Principal) -> None:
+        tx = begin(SHOP, service, make_revision(spec, principal=principal))
         permissions.check_service(tx, ANNA, service, replace(service, spec=spec))
 
-    roll_back(is_confined=False)
+    roll_back(CLUSTER_PRINCIPAL)
     with denied("only admins"):
-        roll_back(is_confined=True)
+        roll_back(DEPLOYER_PRINCIPAL)
 
 
 def test_deferred_step_is_denied_after_its_author_becomes_a_viewer() -> None:

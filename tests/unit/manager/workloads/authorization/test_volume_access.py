@@ -90,10 +90,10 @@ def test_deployer_cannot_mount_volume_defined_by_admin_service(mount: Mount) -> 
     )
 
 
-def test_assignment_is_confined_if_deployer_chose_what_runs() -> None:
+def test_assignment_is_restricted_if_deployer_chose_what_runs() -> None:
     world = World()
 
-    def is_confined_after(author: str, change: ServiceSpec | int) -> bool:
+    def is_restricted_after(author: str, change: ServiceSpec | int) -> bool:
         def write(tx: Transaction) -> None:
             act_for(tx, author)
             if isinstance(change, int):
@@ -107,23 +107,23 @@ def test_assignment_is_confined_if_deployer_chose_what_runs() -> None:
         row = replace(task(), service_id=service.id, revision=service.task_revision)
         assignment = Dependencies(world.tables).assignment(row)
         assert assignment is not None
-        return assignment.is_confined
+        return not assignment.principal.is_admin
 
     admin_spec = replace(with_run(world.service("shop_web").spec, mounts=(volume(),)), replicas=3)
-    assert not is_confined_after(ADMIN, admin_spec)
-    assert not is_confined_after(DEPLOYER, replace(admin_spec, replicas=2))
+    assert not is_restricted_after(ADMIN, admin_spec)
+    assert not is_restricted_after(DEPLOYER, replace(admin_spec, replicas=2))
     restarted = replace(admin_spec, task=replace(admin_spec.task, force_update=1))
-    assert not is_confined_after(DEPLOYER, restarted)
-    assert is_confined_after(DEPLOYER, with_run(admin_spec, pre_stop=(Hook(command=("id",)),)))
+    assert not is_restricted_after(DEPLOYER, restarted)
+    assert is_restricted_after(DEPLOYER, with_run(admin_spec, pre_stop=(Hook(command=("id",)),)))
     deployer_spec = with_run(admin_spec, args=("id",))
-    assert is_confined_after(DEPLOYER, deployer_spec)
-    assert is_confined_after(
+    assert is_restricted_after(DEPLOYER, deployer_spec)
+    assert is_restricted_after(
         ADMIN, replace(deployer_spec, task=replace(deployer_spec.task, force_update=2))
     )
-    assert is_confined_after(ADMIN, with_run(deployer_spec, env=(("A", "b"),)))
-    assert not is_confined_after(DEPLOYER, 2)
-    assert is_confined_after(ADMIN, deployer_spec)
-    assert not is_confined_after(ADMIN, with_run(deployer_spec, mounts=(volume("other"),)))
+    assert is_restricted_after(ADMIN, with_run(deployer_spec, env=(("A", "b"),)))
+    assert not is_restricted_after(DEPLOYER, 2)
+    assert is_restricted_after(ADMIN, deployer_spec)
+    assert not is_restricted_after(ADMIN, with_run(deployer_spec, mounts=(volume("other"),)))
 
 
 @pytest.mark.parametrize(
@@ -230,7 +230,7 @@ def test_a_pruned_service_is_recreated_as_confined_as_it_was(author: str) -> Non
         world.transact(lambda tx: remove_with_revisions(tx, "shop_job"))
         deploy(ADMIN, web, job)
         [revision] = world.tables.revisions_of(world.service("shop_job").id)
-        assert revision.is_confined is (author == DEPLOYER)
+        assert revision.principal.is_admin is (author != DEPLOYER)
 
 
 def remove_with_revisions(tx: Transaction, name: str) -> None:

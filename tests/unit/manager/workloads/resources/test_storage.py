@@ -43,6 +43,7 @@ from skep.domain.messages.session import (
     RegistryCredentials,
     VolumeDeleted,
 )
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, RemovedVolume
 from skep.domain.rows.objects import Config, Registry, Secret, Volume, VolumeLocation
 from skep.domain.spec.service import DOCKER, PROCESS, ServiceSpec
@@ -378,7 +379,12 @@ def test_pending_volume_deletions_are_limited_per_deployer() -> None:
     """Removed volumes count toward no quota, and a task that never exits can retain their files."""
     location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
     pending = tuple(
-        RemovedVolume(id=VolumeId(f"r{number}"), name=f"shop_{number}", owner="dora")
+        RemovedVolume(
+            id=VolumeId(f"r{number}"),
+            name=f"shop_{number}",
+            owner="dora",
+            principal=CLUSTER_PRINCIPAL,
+        )
         for number in range(REMOVED_LIMIT - 1)
     )
     store = MemoryStore(

@@ -22,6 +22,7 @@ from skep.domain.messages.files import (
 )
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
@@ -317,7 +318,7 @@ def test_nodes_that_share_an_engine_have_one_copy() -> None:
 
 def test_volume_that_awaits_deletion_is_not_adopted() -> None:
     cluster = Cluster("n3")
-    removed = RemovedVolume(id=VolumeId("old"), name="shop_data")
+    removed = RemovedVolume(id=VolumeId("old"), name="shop_data", principal=CLUSTER_PRINCIPAL)
     cluster.change_node("n3", "removed_volumes", (removed,))
     assert cluster.apply(stack()) == ""
 

@@ -5,6 +5,7 @@ import pytest
 from skep.domain.base import ServiceId, TaskId
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import TemplateValues, check_templates, expand, expand_run
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HealthCheck, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
@@ -27,6 +28,7 @@ VALUES = build_template_values(
             labels=(("a.b", "dotted"), ("tier", "front")),
         ),
         stack="shop",
+        principal=CLUSTER_PRINCIPAL,
     ),
     NodeFacts(node_id="n1", hostname="host-1", address="127.9.0.1", arch="x86_64"),
 )

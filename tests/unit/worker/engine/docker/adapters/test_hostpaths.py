@@ -13,6 +13,7 @@ import pytest
 
 from skep.domain.messages.paths import HostPathState, PathStatus
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.stacks import HostPath
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
@@ -35,7 +36,9 @@ def prepare(
     row = HostPath(service="db", path=str(path), may_create=may_create)
 
     async def run() -> Mount:
-        assignment = Assignment(task=task(), spec=service, host_paths=(row,))
+        assignment = Assignment(
+            task=task(), spec=service, host_paths=(row,), principal=CLUSTER_PRINCIPAL
+        )
         return (await new_agent(directory, boot_id).prepare(assignment, service.task.run)).mounts[0]
 
     return asyncio.run(run())

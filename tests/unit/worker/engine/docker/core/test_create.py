@@ -9,6 +9,7 @@ import pytest
 from skep.domain.base import SECOND_NS, NetworkId, ServiceId, TaskId, replace
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Attachment, Task
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
 from skep.domain.spec.service import (
@@ -50,7 +51,7 @@ NAME = f"web.3.{TASK.id}"
 def creation(run: RunSpec, joined: AttachResponse = NOT_JOINED, **task: Any) -> ContainerInputs:
     run = replace(run, image="nginx:1")
     spec = ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker", **task))
-    assignment = Assignment(task=TASK, spec=spec, stack="shop")
+    assignment = Assignment(task=TASK, spec=spec, stack="shop", principal=CLUSTER_PRINCIPAL)
     return ContainerInputs(assignment, run, IMAGE, joined, Owner("n1", "c1"))
 
 

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 from skep.domain.base import SECOND_NS, Pairs, ServiceId, TaskId
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import LogPolicy, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
@@ -76,6 +77,7 @@ def assignment(
             uid=uid,
         ),
         spec=ServiceSpec(name="web", task=TaskSpec(run=run, limits=limits or Resources())),
+        principal=CLUSTER_PRINCIPAL,
     )
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.session import Assignment
+from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected
@@ -19,6 +20,7 @@ from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.protocol import HookRun
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
+from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
@@ -61,19 +63,23 @@ def srv() -> Iterator[Path]:
 
 
 def confined(task: Assignment) -> Assignment:
-    return replace(task, is_confined=True)
+    return replace(task, principal=DEPLOYER_PRINCIPAL)
 
 
 @pytest.mark.parametrize(
-    ("is_confined", "has_containers", "sockets"),
-    [(True, True, FILTERED), (True, False, ALL), (False, True, ALL)],
+    ("principal", "has_containers", "sockets"),
+    [
+        (DEPLOYER_PRINCIPAL, True, FILTERED),
+        (DEPLOYER_PRINCIPAL, False, ALL),
+        (CLUSTER_PRINCIPAL, True, ALL),
+    ],
 )
 def test_deployer_processes_cannot_use_unix_sockets_on_node_with_containers(
-    tmp_path: Path, is_confined: bool, has_containers: bool, sockets: str
+    tmp_path: Path, principal: Principal, has_containers: bool, sockets: str
 ) -> None:
     async def body(harness: Harness) -> None:
-        short_lived = replace(assignment("t2", *PROBE), is_confined=is_confined)
-        running = replace(assignment(TASK, "sleep", "1000"), is_confined=is_confined)
+        short_lived = replace(assignment("t2", *PROBE), principal=principal)
+        running = replace(assignment(TASK, "sleep", "1000"), principal=principal)
         for task in (short_lived, running):
             await harness.engine.prepare(task, NODE)
             await harness.engine.start(task.task.id)
@@ -82,15 +88,13 @@ def test_deployer_processes_cannot_use_unix_sockets_on_node_with_containers(
 
         await harness.restart()
         assert await harness.engine.probe(TASK, HealthCheck(test=("CMD", *PROBE))) == sockets
-        hook = HookRun(name="pre_stop.0", hook=Hook(command=PROBE), is_confined=True)
-        if is_confined:
+        hook = HookRun(name="pre_stop.0", hook=Hook(command=PROBE))
+        if not principal.is_admin:
             await harness.engine.check_confined_program(TASK)
             assert (await harness.engine.run_hook(TASK, hook)).endswith(f": {sockets}")
             return
         with pytest.raises(Rejected, match="only admins may run commands in it"):
             await harness.engine.check_confined_program(TASK)
-        with pytest.raises(Rejected, match="only admins may run commands in it"):
-            await harness.engine.run_hook(TASK, hook)
         await harness.engine.check_confined_program(TaskId("container"))
 
     run_with_harness(

@@ -9,6 +9,7 @@ import pytest
 
 from skep.domain.base import TaskId, replace
 from skep.domain.ingress import ROUTER
+from skep.domain.principal import Principal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import HealthCheck, Resources
 from skep.worker.engine.core.oom import choose_oom_score_adj
@@ -25,7 +26,7 @@ T1 = TaskId("t1")
 
 
 @pytest.mark.parametrize(
-    ("container", "is_confined", "expected"),
+    ("container", "is_deployer", "expected"),
     [
         (ContainerSpec(), False, 500),
         (ContainerSpec(network_mode="host"), False, None),
@@ -35,12 +36,17 @@ T1 = TaskId("t1")
         (ContainerSpec(oom_score_adj=-5), True, -5),
     ],
 )
-def test_score(container: ContainerSpec, is_confined: bool, expected: int | None) -> None:
+def test_score(container: ContainerSpec, is_deployer: bool, expected: int | None) -> None:
     base = assignment("t1", "true")
     task = replace(base.spec.task, run=replace(base.spec.task.run, container=container))
     # The label identifies the router only in combination with the host network.
     spec = replace(base.spec, task=task, labels=((ROUTER, "true"),))
-    assert choose_oom_score_adj(replace(base, spec=spec, is_confined=is_confined)) == expected
+    assert (
+        choose_oom_score_adj(
+            replace(base, spec=spec, principal=Principal(user="anna", is_admin=not is_deployer))
+        )
+        == expected
+    )
 
 
 @pytest.mark.process
