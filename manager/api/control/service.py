@@ -14,6 +14,7 @@ from skep.api import codec
 from skep.api.methods import METHODS
 from skep.domain.base import Struct, encode, replace
 from skep.domain.checks.service import check_request_id
+from skep.domain.fairness import RateLimiter
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
 from skep.domain.messages.control import DeployStackResponse
@@ -46,7 +47,6 @@ from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import NotLeading, Store
-from skep.manager.orchestration.identity.fairness import RateLimiter
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.authorization.core import audit, permissions, writes
 from skep.manager.workloads.authorization.core.targets import check_targets

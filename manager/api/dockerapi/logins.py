@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from skep.domain.fairness import ConcurrencyLimiter
 from skep.domain.identity import current_caller
 from skep.errors import CallError, Code
 from skep.manager.api.dockerapi.context import Context
@@ -17,7 +18,6 @@ from skep.manager.api.dockerapi.core.registries import (
     parse_credentials,
 )
 from skep.manager.api.dockerapi.messages import Request, Response, json_response
-from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter
 from skep.manager.workloads.authorization.core.permissions import limited_user
 
 # Registries respond within a second, and a Docker Hub login takes three requests.

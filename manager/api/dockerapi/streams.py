@@ -11,6 +11,7 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.base import SECOND_NS, pairs, replace
+from skep.domain.fairness import ConcurrencyLimiter
 from skep.domain.messages.logs import LogEvent, LogStream, ReadLogsRequest
 from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, Rejected
@@ -25,7 +26,6 @@ from skep.manager.api.dockerapi.messages import (
     Response,
 )
 from skep.manager.database.store.core.command import Change
-from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter
 from skep.manager.workloads.resources.core.find import find
 
 # A log stream is resumed after a leader change, which takes a few seconds.

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from skep.api import codec
 from skep.domain.base import ClusterId
+from skep.domain.fairness import ConcurrencyLimiter
 from skep.domain.identity import current_caller
 from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.messages.session import (
@@ -33,7 +34,6 @@ from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
-from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard, record_denials
 from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
 from skep.runtime.env import Env, Stream, StreamHandler

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId
+from skep.domain.fairness import ConcurrencyLimiter
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
@@ -46,7 +47,6 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
-from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard
 from skep.manager.workloads.authorization.core.permissions import check_exec, limited_user
 from skep.manager.workloads.resources.core.find import find

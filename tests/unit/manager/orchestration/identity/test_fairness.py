@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from skep.domain.base import replace
+from skep.domain.fairness import ConcurrencyLimiter, RateLimiter
 from skep.domain.identity import Role, current_caller
 from skep.domain.rows.users import Quota
 from skep.errors import CallError
 from skep.manager.orchestration.identity import authorizer
-from skep.manager.orchestration.identity.fairness import ConcurrencyLimiter, RateLimiter
 from tests.unit.manager.orchestration.identity.test_permissions import (
     ROWS,
     USERS,
