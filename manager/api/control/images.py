@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Callable, Mapping
 
 from skep.domain.base import NodeId, Struct
+from skep.domain.fairness import current_account
 from skep.domain.identity import current_caller
 from skep.domain.messages.session import ImageRequest
 from skep.domain.principal import Principal
@@ -34,6 +36,8 @@ RESOLVE_DEADLINE_S = 2.5
 RETRY_INTERVAL_S = 0.1
 # A node accepts four times as many, and a stack rarely has this many images.
 MAX_CONCURRENT_LOOKUPS = 64
+# A deployer's slow registry must not leave other users' tags unresolved.
+LOOKUPS_PER_USER = 24
 # Nodes may differ in which registries they can reach, but usually do not.
 NODES_LIMIT = 3
 
@@ -46,6 +50,7 @@ class ImageResolver:
         self._store = store
         self._leader = leader
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._shares = weakref.WeakValueDictionary[str, asyncio.Semaphore]()
         self._next_node = 0
 
     async def resolve(
@@ -108,7 +113,9 @@ class ImageResolver:
         self, image: str, stack: str, principal: Principal, failed: dict[NodeId, Pin]
     ) -> Pin:
         """Query nodes until one reaches the registry. If none does, return the first failure."""
-        async with self._slots:
+        account = current_account()
+        limit = LOOKUPS_PER_USER if account else MAX_CONCURRENT_LOOKUPS
+        async with self._shares.setdefault(account, asyncio.Semaphore(limit)), self._slots:
             while all_nodes := self._nodes():
                 nodes = [node for node in all_nodes if node.id not in failed]
                 if not nodes or len(failed) == NODES_LIMIT:

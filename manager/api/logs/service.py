@@ -12,8 +12,8 @@ import logging
 from dataclasses import dataclass, field
 
 from skep.api import codec
-from skep.domain.base import ClusterId
-from skep.domain.fairness import ConcurrencyLimiter
+from skep.domain.base import ClusterId, NodeId
+from skep.domain.fairness import ConcurrencyLimiter, current_account
 from skep.domain.identity import current_caller
 from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.messages.session import (
@@ -63,6 +63,7 @@ class _Reader:
     """A client's subscription, and the events that wake its producers and consumer."""
 
     subscription: LogSubscription
+    account: str = field(default_factory=current_account)
     is_changed: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     has_capacity: asyncio.Event = field(default_factory=asyncio.Event)
@@ -167,17 +168,7 @@ class LogBroker:
             self._env.now(), self._store.tables, sessions.session_of
         ):
             stream_id = request.message.stream_id
-            stream_count = sum(
-                1
-                for pending in self._streams.values()
-                if pending.request.node_id == request.node_id
-            )
-            if stream_count >= REQUESTS_PER_NODE_LIMIT:
-                raise CallError(
-                    Code.RESOURCE_EXHAUSTED,
-                    f"too many log streams from node {request.node_id}: {stream_count} are "
-                    "already open",
-                )
+            self._check_capacity(request.node_id, reader.account)
             self._streams[stream_id] = _PendingStream(reader, request)
             log.info("request=%s node=%s logs=wanted", stream_id, request.node_id)
             sessions.send(request.node_id, LeaderMessage(logs=request.message))
@@ -185,6 +176,18 @@ class LogBroker:
             if request.is_closed:
                 self._end(stream_id)
                 self._cancel(sessions, request)
+
+    def _check_capacity(self, node_id: NodeId, account: str) -> None:
+        """Raise CallError if an account has used its share of a node's streams."""
+        limiter = ConcurrencyLimiter("log streams", REQUESTS_PER_NODE_LIMIT)
+        for pending in self._streams.values():
+            if pending.request.node_id == node_id:
+                limiter.charge(pending.reader.account, 1)
+        if not limiter.count_available(account):
+            raise CallError(
+                Code.RESOURCE_EXHAUSTED,
+                f"too many log streams from node {node_id}: {limiter.in_use} are already open",
+            )
 
     def _cancel(self, sessions: Dispatcher, request: NodeRequest) -> None:
         cancelled = LogsCanceled(stream_id=request.message.stream_id)
