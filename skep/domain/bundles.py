@@ -1,7 +1,8 @@
 """Bundles: the format in which a file or directory of a project travels to the nodes.
 
-A bundle is a digest of the content, followed by a compressed list of entries. It is stored in
-secrets, so managers can compare content without unpacking it, and users cannot see the digest.
+A bundle is a digest of the content and its expanded size, followed by a compressed list of entries.
+It is stored in secrets, so managers can compare and measure content without unpacking it, and users
+cannot see the digest. Nodes reject a bundle that is larger than it declares.
 Unlike tar, the format cannot express hard links, devices or absolute paths.
 """
 
@@ -16,6 +17,7 @@ from collections.abc import Sequence
 import msgspec
 
 from skep.domain.base import Struct, replace
+from skep.domain.node_limits import file_cost_bytes
 from skep.domain.spec.storage import SECRET_LIMIT_BYTES, LocalPath, LocalPathState
 from skep.errors import Rejected
 
@@ -30,6 +32,8 @@ DEPTH_LIMIT = 64
 PARTS_LIMIT = -(-BUNDLE_LIMIT_BYTES // SECRET_LIMIT_BYTES)
 DIGEST_BYTES = 32
 
+_SIZE_BYTES = 4
+_HEADER_BYTES = DIGEST_BYTES + _SIZE_BYTES
 _ENCODED_LIMIT_BYTES = CONTENT_LIMIT_BYTES + ENTRIES_LIMIT * 512
 _ID_LIMIT = 2**31
 # The MessagePack marker of an array that may have more than 65,535 items.
@@ -69,7 +73,19 @@ def compute_digest(entries: Sequence[Entry]) -> bytes:
 
 def pack(entries: Sequence[Entry]) -> bytes:
     """Return the bundle of these entries. Each directory must precede its children."""
-    return compute_digest(entries) + zlib.compress(msgspec.msgpack.encode(entries))
+    size = measure_expanded_bytes(entries).to_bytes(_SIZE_BYTES)
+    return compute_digest(entries) + size + zlib.compress(msgspec.msgpack.encode(entries))
+
+
+def measure_expanded_bytes(entries: Sequence[Entry]) -> int:
+    """Return the space that these entries take on a node, in whole pages and with their inodes."""
+    return sum(len(entry.path) + file_cost_bytes(len(entry.data)) for entry in entries)
+
+
+def read_expanded_bytes(bundle: bytes) -> int:
+    """Return the expanded size that a bundle, or its first part, declares."""
+    # Missing bytes could follow in the next part, so they count as their largest value.
+    return int.from_bytes(bundle[DIGEST_BYTES:_HEADER_BYTES].ljust(_SIZE_BYTES, b"\xff"))
 
 
 def check_limits(count: int, size_bytes: int, depth: int = 0) -> None:
@@ -99,7 +115,7 @@ def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
             f"limit is {BUNDLE_LIMIT_BYTES >> 20} MiB; {_REMEDY}"
         )
         return replace(local, problem=problem)
-    return replace(local, bundle=bundle)
+    return replace(local, bundle=bundle, expanded_bytes=read_expanded_bytes(bundle))
 
 
 def split(bundle: bytes) -> list[bytes]:
@@ -115,16 +131,20 @@ def unpack(bundle: bytes) -> list[Entry]:
     therefore never follows a link or leaves the root.
 
     Raises:
-        Rejected: The bundle is corrupt or exceeds a limit.
+        Rejected: The bundle is corrupt, or exceeds a limit or its declared size.
     """
+    declared = read_expanded_bytes(bundle)
+    # An encoded entry is smaller than an expanded entry. To zlib, a limit of 0 means no limit.
+    limit = min(declared + 1, _ENCODED_LIMIT_BYTES)
     try:
-        encoded = zlib.decompressobj().decompress(bundle[DIGEST_BYTES:], _ENCODED_LIMIT_BYTES)
+        encoded = zlib.decompressobj().decompress(bundle[_HEADER_BYTES:], limit)
         # Decoding millions of entries just to count them would stall the agent.
         is_long = encoded.startswith(_ARRAY_32)
         entries = [] if is_long else msgspec.msgpack.decode(encoded, type=list[Entry])
     except (zlib.error, msgspec.DecodeError, RecursionError):
         entries = []
-    if not (0 < len(entries) <= ENTRIES_LIMIT and _is_tree(entries)):
+    is_bounded = 0 < len(entries) <= ENTRIES_LIMIT and measure_expanded_bytes(entries) <= declared
+    if not (is_bounded and _is_tree(entries)):
         raise Rejected("the uploaded content is corrupt; deploy the stack again")
     return entries
 

@@ -53,6 +53,9 @@ class UserLimitOptions(ClusterOptions):
     data_bytes: int | None
     streams: int | None
     log_bytes: int | None
+    memory_bytes: int | None
+    disk_bytes: int | None
+    checks: int | None
     ports_add: str | None
     ports_rm: str | None
 
@@ -116,6 +119,11 @@ def user(user: Subparsers) -> None:
     )
     text = "maximum log size of each task"
     limit.value("--log", "SIZE", text, type=size, dest="log_bytes")
+    text = "maximum node memory for the configs, secrets and project files of all tasks"
+    limit.value("--memory", "SIZE", text, type=size, dest="memory_bytes")
+    text = "maximum size of all task logs, of pushed images, and of retained copies"
+    limit.value("--disk", "SIZE", text, type=size, dest="disk_bytes")
+    limit.value("--checks", "N", "maximum health checks per second across all tasks", type=count)
     limit.value("--ports-add", "PORTS", "allow publishing these ports, such as 80,443 or 600-699")
     limit.value(
         "--ports-rm", "PORTS", "disallow publishing these ports; existing services keep their ports"

@@ -6,6 +6,7 @@ import enum
 import re
 from fnmatch import fnmatchcase
 
+from skep.domain import node_limits
 from skep.domain.base import ClusterId, Struct
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.domain.rows.objects import Object
@@ -47,6 +48,14 @@ class Quota(Struct, frozen=True, kw_only=True):
     """Maximum number of open streams per manager, such as watches, logs and exec sessions."""
     log_bytes: int = 10 * 1024**3
     """Maximum log size of each task on its node."""
+    memory_bytes: int = node_limits.USER_MEMORY_BYTES
+    """Maximum node memory for the configs, secrets, project files and tmpfs volumes of tasks."""
+    disk_bytes: int = node_limits.USER_DISK_BYTES
+    """Maximum size of the logs and volume seeds of all tasks. It separately limits pushed images,
+    and retained copies of volumes.
+    """
+    checks: int = node_limits.USER_CHECKS_PER_S
+    """Maximum number of health, readiness and leader checks per second, across all tasks."""
 
 
 class Usage(Struct, frozen=True, kw_only=True):

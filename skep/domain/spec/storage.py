@@ -137,6 +137,8 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     is_file: bool = False
     digest: bytes = b""
     """Identifies the content (see `skep.domain.bundles`). Managers never store it in a spec."""
+    expanded_bytes: int = 0
+    """The space that the content takes on a node. It counts only in a plan, before the upload."""
     problem: str = ""
     """Why the content cannot be shipped. This is an error only if the content is needed."""
     parts: tuple[str, ...] = ()

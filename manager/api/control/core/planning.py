@@ -7,6 +7,7 @@ from graphlib import TopologicalSorter
 
 from skep.domain.base import TaskId, replace
 from skep.domain.members import keeps_members_up
+from skep.domain.messages.control import MountOutcome
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.messages.planning import (
     PlannedChange,
@@ -31,6 +32,8 @@ from skep.manager.orchestration.scheduler.core.place import NO_PORT_YET, count_l
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.revisions import needs_new_tasks
+from skep.manager.workloads.authorization.core import node_costs
+from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.resources.core.files import create_config, create_secret
 from skep.manager.workloads.stacks.core.partial_rollback import with_rollback_notes
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
@@ -55,6 +58,7 @@ def plan_stack(
     old = tx.named(Stack, deploy.spec.name)
     response = deploy_stack(tx, deploy, new_id, survey, is_plan=True)
     authorize()
+    _check_uploads(tx, deploy.spec, response.mounts)
     written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
     update = None if not written else response.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
@@ -100,6 +104,14 @@ _CHANGES_WITH_TASKS = (
     PlannedChange.RUN,
     PlannedChange.ADJUST,
 )
+
+
+def _check_uploads(tx: Transaction, spec: StackSpec, mounts: Sequence[MountOutcome]) -> None:
+    """Raise CallError if the deploy would exceed a limit once its content has been uploaded."""
+    needed = {outcome.path for outcome in mounts if outcome.needs_upload}
+    sizes = {item.path: item.expanded_bytes for item in spec.local_paths if item.path in needed}
+    if sizes:
+        node_costs.check_costs(tx, limited_user(tx, tx.caller), sizes)
 
 
 def _only_records_paths(before: Object | None, after: Object | None) -> bool:

@@ -10,6 +10,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.options.values import duration_text
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.objects import Service
+from skep.domain.rows.users import User
 from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.manager.controllers.autoscaler.core.queues import is_suspended
@@ -21,6 +22,7 @@ from skep.manager.controllers.autoscaler.core.recommender import (
 )
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.demand import find_demand
+from skep.manager.workloads.authorization.core.node_costs import check_costs
 from skep.manager.workloads.authorization.core.spec_limits import check_totals
 from skep.manager.workloads.resources.core.scaling import apply_decision
 
@@ -132,12 +134,17 @@ def write_decision(tx: Transaction, evaluated: Service, decision: Decision) -> N
     if not decision.replicas and find_demand(tx, service):
         return
     service = apply_decision(
-        tx, service, decision.replicas, decision.reason, decision.limit, check=check_totals
+        tx, service, decision.replicas, decision.reason, decision.limit, check=_check_limits
     )
     old = service.autoscale or AutoscaleStatus()
     new = replace(old, missing_data=decision.missing_data, is_queue_idle=decision.is_queue_idle)
     if new != old:
         tx.update(replace(service, autoscale=new))
+
+
+def _check_limits(tx: Transaction, user: User) -> None:
+    check_totals(tx, user)
+    check_costs(tx, user)
 
 
 def clear_status(tx: Transaction, service_id: str) -> None:

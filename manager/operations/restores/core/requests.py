@@ -28,7 +28,7 @@ from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.ownership import Owners, denied, describe_limits
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import why_cannot_retain
+from skep.manager.workloads.resources.core.retained import check_retained_quota, why_cannot_retain
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
 # Active restores per deployer. Each takes a stream, and disk space that no quota covers.
@@ -70,10 +70,7 @@ def launch(step: Step[Restore], node: str) -> Operation:
         for part in step.state.parts:
             permissions.check_volume(tx, user, get_volume(tx, part))
             _check_source(tx, part)
-        if sum(row.author == author for row, _ in active) >= ACTIVE_LIMIT:
-            raise failed_precondition(
-                f"{author} already has {ACTIVE_LIMIT} active restores; wait for one to finish"
-            )
+        _check_limits(step, user, sum(row.author == author for row, _ in active))
     for part in () if step.state.no_retain else step.state.parts:
         if reason := why_cannot_retain(get_volume(tx, part)):
             raise failed_precondition(reason)
@@ -109,6 +106,16 @@ def _find_duplicates(view: View, restore: Restore, row: Operation, other: Restor
         return set()
     copies = {(part.volume, part.lost_node) for part in other.parts}
     return {part.volume for part in restore.parts if (part.volume, part.lost_node) in copies}
+
+
+def _check_limits(step: Step[Restore], user: User, active_count: int) -> None:
+    if active_count >= ACTIVE_LIMIT:
+        raise failed_precondition(
+            f"{step.operation.author} already has {ACTIVE_LIMIT} active restores; wait for one to "
+            "finish"
+        )
+    if step.state.target is RestoreTarget.EXISTING and not step.state.no_retain:
+        check_retained_quota(step.tx, user)
 
 
 def _check_source(view: View, part: RestorePart) -> None:

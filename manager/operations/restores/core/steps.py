@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.fairness import ConcurrencyLimiter
+from skep.domain.identity import Role
 from skep.domain.messages.backups import RetainedFiles
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -192,13 +194,20 @@ def _can_download(step: Step[Restore]) -> bool:
     if not step.state.parts[0].backup_id:
         return True
     staging = sorted(
-        (row.phase_started_at_ns, row.id)
+        (row.phase_started_at_ns, row.id, row.author)
         for row, other in list_states(step.tx, Restore)
         if row.phase is OperationPhase.STAGING
         and other.node_id == step.state.node_id
         and other.parts[0].backup_id
     )
-    return any(operation_id == step.id for _, operation_id in staging[:DOWNLOADS_LIMIT])
+    limiter = ConcurrencyLimiter("downloads", DOWNLOADS_LIMIT)
+    for _, operation_id, author in staging:
+        account = author if author.startswith(f"{Role.DEPLOYER.value} ") else ""
+        if limiter.count_available(account):
+            limiter.charge(account, 1)
+            if operation_id == step.id:
+                return True
+    return False
 
 
 def _find_writer(step: Step[Restore]) -> str:

@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from skep.domain.base import encode, replace
+from skep.domain.base import SECOND_NS, encode, replace
 from skep.domain.claims import count_routes
+from skep.domain.node_limits import MIN_CHECK_INTERVAL_NS
 from skep.domain.options.option import value_at
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Service
@@ -26,6 +27,7 @@ from skep.errors import CallError
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import PENDING_VERSION, Transaction
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.authorization.core.node_costs import measure_tmpfs_volume
 from skep.manager.workloads.authorization.core.ownership import denied, describe_user
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
@@ -150,11 +152,33 @@ def _count_ports(spec: ServiceSpec) -> int:
     return len(spec.ports) + len(spec.exposed)
 
 
+def _measure_frequency(name: str, spec: ServiceSpec) -> int:
+    """Return how often one of a task's checks runs per second, rounded up."""
+    check = getattr(spec.task.run, name)
+    is_disabled = check is None or check.test[:1] == ("NONE",)
+    return 0 if is_disabled else -(-SECOND_NS // max(check.interval_ns, 1))
+
+
 SERVICE_LIMITS = (
     *(
         Limit(path, "items", most, partial(_count_items, path))
         for path, most in LIST_LIMITS.items()
         if isinstance(most, int)
+    ),
+    *(
+        Limit(
+            f"task.run.{name}.interval_ns",
+            "checks per second in each task",
+            SECOND_NS // MIN_CHECK_INTERVAL_NS,
+            partial(_measure_frequency, name),
+        )
+        for name in ("health", "ready", "leader")
+    ),
+    Limit(
+        "task.run.mounts",
+        "tmpfs volumes without a fixed size, such as 'o: size=64m'",
+        0,
+        lambda spec: sum(measure_tmpfs_volume(mount) is None for mount in spec.task.run.mounts),
     ),
     Limit("labels", "characters in routes and Traefik labels", 32_768, _measure_router_labels),
     Limit("ports", "addresses", 16, lambda spec: len({port.host_ip for port in spec.ports})),

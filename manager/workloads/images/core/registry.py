@@ -29,6 +29,7 @@ from skep.domain.rows.users import User
 from skep.domain.spec.imagename import BUILTIN_REGISTRY, ImageName, parse_builtin_image
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError, Code, invalid_field
+from skep.explain.text import data_size
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -146,15 +147,29 @@ def store_image(
         tx.update(image)
         return
     if user is not None:
-        count = sum(row.owner == owner for row in tx.all(Image))
-        if count >= user.quota.objects:
-            raise CallError(
-                Code.RESOURCE_EXHAUSTED,
-                f"{user.role.value} {user.id} has {count} images, and the limit is "
-                f"{user.quota.objects}; an admin can change it: "
-                f"skep user limit {user.id} --objects N",
-            )
+        _check_quota(user, [image, *(row for row in tx.all(Image) if row.owner == owner)])
     tx.create(image)
+
+
+def _check_quota(user: User, images: list[Image]) -> None:
+    """Raise CallError if a user may not own these images. A layer that they share counts once."""
+    size_bytes = sum({b.digest: b.size_bytes for row in images for b in row.blobs}.values())
+    if len(images) > user.quota.objects:
+        problem = f"has {len(images) - 1} images, and the limit is {user.quota.objects}"
+        option = "objects"
+    elif size_bytes > user.quota.disk_bytes:
+        problem = (
+            f"would have {data_size(size_bytes)} of images, and the limit is "
+            f"{data_size(user.quota.disk_bytes)}"
+        )
+        option = "disk"
+    else:
+        return
+    raise CallError(
+        Code.RESOURCE_EXHAUSTED,
+        f"{user.role.value} {user.id} {problem}; an admin can change it: "
+        f"skep user limit {user.id} --{option} N",
+    )
 
 
 def assume_pushed(tx: Transaction, user: User | None, specs: Iterable[ServiceSpec]) -> None:

@@ -177,6 +177,11 @@ def count_of(view: View, row: Object | None) -> Count:
     return _ZERO
 
 
+def count_tasks(view: View, service: Service) -> int:
+    """Return the number of tasks that a service is charged for."""
+    return _to_quota_fields(view, count_of(view, service))["tasks"]
+
+
 def _max_concurrent_runs(service: Service) -> int:
     """Return the maximum number of concurrent runs that a job's schedule allows.
 
@@ -238,7 +243,7 @@ def check_quota(tx: Transaction, user: User, usage: Count) -> None:
         total = total.plus(new)
         if getattr(before, "owner", "") == user.id:
             total = total.plus(old, -1)
-        if (log_bytes := _log_bytes(after)) > _log_bytes(before):
+        if (log_bytes := measure_logs(after)) > measure_logs(before):
             _check(user, "log_bytes", log_bytes)
     _check_subnets(tx, user)
     increase = _to_quota_fields(tx, added)
@@ -332,7 +337,7 @@ def _keeps_owner(view: View, old: Object | None, new: Object) -> bool:
     return is_same and view.get(User, new.owner) is not None
 
 
-def _log_bytes(row: Object | None) -> int:
+def measure_logs(row: Object | None) -> int:
     """Return the maximum log size of each of a service's tasks."""
     if not isinstance(row, Service):
         return 0
@@ -343,7 +348,7 @@ def _log_bytes(row: Object | None) -> int:
     try:
         file_bytes = run.log.max_bytes if size is None else size_bytes(size)
         return max(file_bytes, _LOG_FILE_BYTES) * (
-            run.log.max_files if count is None else int(count)
+            run.log.max_files if count is None else max(int(count), 1)
         )
     except ValueError:
         return INT64_MAX  # The engine may accept a format that Skep cannot parse.

@@ -8,9 +8,10 @@ from skep.domain.messages.files import RemoveRetainedCopyRequest
 from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RecordedCopy, RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.users import User
 from skep.domain.volumes import can_use
 from skep.errors import CallError, Code
-from skep.explain.text import short_id
+from skep.explain.text import data_size, short_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
@@ -75,6 +76,21 @@ def why_cannot_retain(volume: Volume) -> str:
         f"volume {volume.name} already has {RETAINED_COPIES_LIMIT} retained copies; delete one "
         f"with 'skep volume rm {volume.name} --retained ID', or pass --no-retain"
     )
+
+
+def check_retained_quota(view: View, user: User) -> None:
+    """Raise CallError if the data that restores have set aside in a user's stacks is over quota."""
+    volumes = (row for row in view.all(Volume) if row.retained_copies and user.covers(row.stack))
+    copies = (copy for row in volumes for copy in row.retained_copies if copy.id)
+    size_bytes = sum(copy.size_bytes or 0 for copy in copies if copy.is_available)
+    if size_bytes > user.quota.disk_bytes:
+        raise CallError(
+            Code.PERMISSION_DENIED,
+            f"the stacks of {user.role.value} {user.id} have {data_size(size_bytes)} of retained "
+            f"copies, but the limit is {data_size(user.quota.disk_bytes)}; delete some with 'skep "
+            "volume rm VOLUME --retained ID', or pass --no-retain. An admin can change the limit: "
+            f"skep user limit {user.id} --disk N",
+        )
 
 
 def set_expiry(copy: RetainedCopy, now_ns: int, *, expires: bool) -> RetainedCopy:

@@ -75,12 +75,14 @@ class QuotaApi:
             await self.store.update(partial(Transaction.create, row=row))
 
     async def call(self, user: str, method: str, kind: type[Struct], **fields: Any) -> bytes:
+        self._calls += 1
+        return await self.send(user, method, kind(request_id=f"r{self._calls}", **fields))
+
+    async def send(self, user: str, method: str, request: Struct) -> bytes:
         role = Role.ADMIN if user == "admin" else Role.DEPLOYER
         identity = Identity(cluster_id=ClusterId("c1"), role=role, name=user)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        self._calls += 1
-        request = codec.encode(kind(request_id=f"r{self._calls}", **fields))
-        return await self._handlers[f"skep.v1.Control/{method}"](request)
+        return await self._handlers[f"skep.v1.Control/{method}"](codec.encode(request))
 
     async def create(self, user: str, name: str, **changes: Any) -> None:
         service = spec(name, **changes)
