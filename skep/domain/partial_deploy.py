@@ -63,6 +63,8 @@ def merge_services(current: StackSpec, part: StackSpec, existing: Iterable[str])
         for spec in current.services
         if spec.name in new or spec.name not in old_steps
     } | new
+    unselected = (spec.task.run.mounts for name, spec in specs.items() if name not in new)
+    external = {m.source for mounts in unselected for m in mounts} & {*current.external_volumes}
     networks = {network.name: network for network in (*current.networks, *part.networks)}
     order = (
         *(item for item in current.dependencies if item.service not in new),
@@ -76,6 +78,7 @@ def merge_services(current: StackSpec, part: StackSpec, existing: Iterable[str])
         part,
         services=tuple(specs.values()),
         networks=tuple(networks.values()),
+        external_volumes=tuple(sorted({*part.external_volumes, *external})),
         preserve_replicas=tuple(name for name in specs if name in kept),
         dependencies=tuple(
             sorted(

@@ -58,7 +58,12 @@ def volume_name(stack: str, path: str) -> str:
 
 def part_name(stack: str, path: str, number: int) -> str:
     """Return the name of the secret for one part of a project path's content."""
-    return f"{stack[:36]}_mount-{_hash(path)}.{number}"
+    return f"{part_prefix(stack)}{_hash(path)}.{number}"
+
+
+def part_prefix(stack: str) -> str:
+    """Return the prefix of a stack's `part_name`s. A long stack name is truncated."""
+    return f"{stack[:36]}_mount-"
 
 
 def needs_seeding(mount: Mount) -> bool:

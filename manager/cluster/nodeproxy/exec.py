@@ -138,7 +138,7 @@ class ExecProxy:
         return receive
 
     async def _run(self, stream: Stream, request: ExecRequest, sessions: Dispatcher) -> None:
-        task = await self.get_running_task(request.task, METHOD, check_exec)
+        task = await self.get_running_task(request.task, METHOD)
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
             task_id=task.id,
@@ -151,11 +151,12 @@ class ExecProxy:
         await self.run_on_node(stream, task.node_id, message, sessions)
 
     async def get_running_task(
-        self, ref: str, method: str, check: Callable[[View, User, Task], None]
+        self, ref: str, method: str, check: Callable[[View, User, Task], None] = check_exec
     ) -> Task:
         """Return a running task after authorizing the caller.
 
-        `check` is called for stack-scoped users and raises if they may not perform the operation.
+        `check` is called for limited users and raises if they may not perform the operation. By
+        default, they must have been able to deploy the task's spec.
 
         Raises:
             CallError: The task is not found or not running, or the caller is not authorized.

@@ -17,7 +17,6 @@ from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
-from skep.manager.workloads.authorization.core.permissions import check_exec
 from skep.runtime.env import Stream, StreamHandler
 
 FORWARD = "skep.v1.Execution/Forward"
@@ -43,7 +42,7 @@ class ForwardProxy:
         job = codec.decode(ExecMessage, frame).job
         if job is None or job.action is not TaskAction.CONNECT or not 0 < job.port <= PORT_LIMIT:
             raise CallError(Code.INVALID_ARGUMENT, "job: a task, 'connect' and a port are required")
-        task = await self.execs.get_running_task(job.task, FORWARD, check_exec)
+        task = await self.execs.get_running_task(job.task, FORWARD)
         assert task.node_id is not None
         self._audit(f"{task.name}:{job.port}")
         message = ExecStreamRequest(

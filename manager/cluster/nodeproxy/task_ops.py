@@ -1,7 +1,7 @@
 """Proxies task stats, process lists and file copies between a client and the task's node.
 
-Streams are routed as in `exec`. Users who may read a task's logs may see its resource usage and
-processes. Only admins may copy files.
+Streams are routed as in `exec`. Users who may read a task's logs may see its resource usage. Its
+processes require the same access as an exec. Only admins may copy files.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class TaskOperations:
         operation = _decode_operation(frame)
         if operation.action not in READ_ONLY_ACTIONS:
             raise _wrong_method_error(operation.action, COPY)
-        task = await self.execs.get_running_task(operation.task, OBSERVE, _check_reader)
+        check = _check_reader if operation.action is TaskAction.USAGE else _check_processes
+        task = await self.execs.get_running_task(operation.task, OBSERVE, check)
         await self._run(stream, task, operation, sessions)
 
     async def _copy(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
@@ -103,6 +104,10 @@ def _reject_copy(view: View, user: User, task: Task) -> None:
         "only admins may use `docker cp`, because the engine copies as root; run tar in the task "
         "instead: docker exec CONTAINER tar -c PATH | tar -x",
     )
+
+
+def _check_processes(view: View, user: User, task: Task) -> None:
+    check_exec(view, user, task, "list the processes of")
 
 
 def _check_reader(view: View, user: User, task: Task) -> None:

@@ -28,9 +28,9 @@ def find_offers(view: View, preview: PreviewSpec) -> tuple[str, ...]:
     return production.spec.preview_allow
 
 
-def is_offered(view: View, service: Service, owner: str, needed: str) -> bool:
-    """Return whether `service` belongs to a preview of `owner` that has the allowance `needed`."""
-    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+def is_offered(view: View, name: str, owner: str, needed: str) -> bool:
+    """Return whether stack `name` is a preview of `owner` that has the allowance `needed`."""
+    stack = view.named(Stack, name)
     if stack is None or stack.preview is None or stack.preview.stack != owner:
         return False
     return is_allowed(needed, find_offers(view, stack.preview))

@@ -559,8 +559,8 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     short syntax. Applies only to a deploy by an admin, and is not stored.
     """
     external_volumes: tuple[str, ...] = ()
-    """The mounted volumes that must already exist, and that are not deleted with the stack. The
-    list is not stored.
+    """The mounted volumes that must already exist, and that are not deleted with the stack. Only
+    these volumes may belong to other stacks.
     """
     watch_ns: int | None = None
     """How long a release is watched for crash loops after its rollout. Defaults to

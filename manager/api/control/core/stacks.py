@@ -93,8 +93,8 @@ def deploy_stack(
     request = replace(request, spec=partial_deploy.whole_spec(tx, request))
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
-    external = frozenset(request.spec.external_volumes)
-    request = replace(request, spec=replace(request.spec, created_paths=(), external_volumes=()))
+    external = frozenset(() if request.rollback else request.spec.external_volumes)
+    request = replace(request, spec=replace(request.spec, created_paths=()))
     check_git_commit(request.git_commit)
     resolved, mounts = project_mounts.resolve_mounts(
         tx, request.spec, in_place=host_paths.in_place, is_plan=is_plan

@@ -139,6 +139,11 @@ class Transaction:
             yield self._base.get(kind, id_), row
 
     @property
+    def base(self) -> View:
+        """The state before this transaction."""
+        return self._base
+
+    @property
     def base_writes(self) -> Mapping[tuple[type[Object], str], Any]:
         """The writes of earlier functions in the same command, by kind and ID.
 

@@ -35,7 +35,12 @@ from skep.manager.orchestration.services.revisions import latest_revision, stack
 from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
-from skep.manager.workloads.authorization.core.permissions import check_rows, check_volume
+from skep.manager.workloads.authorization.core.permissions import (
+    check_access,
+    check_exec,
+    check_rows,
+    check_volume,
+)
 from skep.manager.workloads.resources.core import holds
 
 
@@ -206,10 +211,14 @@ def check_stop(view: View, copy: VolumeCopy, now_ns: int) -> None:
 
 
 def check_copy(view: View, user: User, copy: VolumeCopy) -> None:
-    """Deny a user to stop a service, or to run its commands, outside the user's stacks."""
+    """Raise CallError unless a user may read a copy, run its commands and stop its services."""
     check_volume(view, user, copy.volume)
-    stopped = _list_foreign_tasks(view, copy) if copy.spec.stop else ()
-    check_rows(view, user, (copy.service, *stopped))
+    check_access(view, user, copy.service, f"save the data of service {copy.service.name}")
+    for name, running in find_running(view, copy).items():
+        has_commands = running.revision.spec.backup or running.get_hook("before")
+        if name == copy.service.name or has_commands or running.get_hook("after"):
+            check_exec(view, user, running.task, "save the data of")
+    check_rows(view, user, _list_foreign_tasks(view, copy) if copy.spec.stop else ())
 
 
 def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> Node:

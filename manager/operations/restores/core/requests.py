@@ -24,8 +24,10 @@ from skep.manager.operations.restores.core.placement import choose_node, get_vol
 from skep.manager.operations.restores.core.selection import build_part, count_copies, select_backup
 from skep.manager.operations.restores.core.steps import check_holds
 from skep.manager.orchestration.services.previews import find_offers
+from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core import permissions
-from skep.manager.workloads.authorization.core.ownership import Owners, denied, describe_limits
+from skep.manager.workloads.authorization.core.naming import check_name
+from skep.manager.workloads.authorization.core.ownership import Owners, denied
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import check_retained_quota, why_cannot_retain
@@ -70,6 +72,7 @@ def launch(step: Step[Restore], node: str) -> Operation:
         for part in step.state.parts:
             permissions.check_volume(tx, user, get_volume(tx, part))
             _check_source(tx, part)
+            _check_service(tx, user, part)
         _check_limits(step, user, sum(row.author == author for row, _ in active))
     for part in () if step.state.no_retain else step.state.parts:
         if reason := why_cannot_retain(get_volume(tx, part)):
@@ -126,6 +129,14 @@ def _check_source(view: View, part: RestorePart) -> None:
             f"only admins may read backup {backup.id}, because its volume had a driver or options "
             "that deployers cannot use"
         )
+
+
+def _check_service(view: View, user: User, part: RestorePart) -> None:
+    """Raise CallError unless a user could have deployed the service that the data belongs to."""
+    service = view.named(Service, part.service)
+    # Another stack may have reused the name of a removed service.
+    if service is not None and user.covers(stack_name(view, service)):
+        permissions.check_access(view, user, service, f"restore the data of service {service.name}")
 
 
 def _check_request(request: RestoreBackupRequest) -> None:
@@ -225,14 +236,15 @@ def _create_volume(
     name, stack = request.to or request.volume, series.stack
     if tx.named(Volume, name) is not None or (request.to and VolumeUsers(tx).find(name)):
         raise already_exists(f"volume {name!r} already exists or is in use; choose another name")
-    user = permissions.limited_user(tx, tx.caller)
-    if user is not None and not user.covers("") and not name.startswith(f"{stack}_"):
-        raise denied(f"{describe_limits(user)}; use a volume name that starts with '{stack}_'")
-    if other := Owners(tx).find_foreign_stack(name, stack, permissions.stack_deployer(stack)):
+    volume = Volume(id=VolumeId(id_), name=name, stack=stack, is_external=bool(request.to))
+    owners = Owners(tx)
+    # A dry run writes nothing, so this must not be left to `check_writes`.
+    if (user := permissions.limited_user(tx, tx.caller)) is not None:
+        check_name(user, volume, owners)
+    if other := owners.find_foreign_stack(name, stack, permissions.stack_deployer(stack)):
         raise failed_precondition(
             f"the name {name!r} belongs to stack {other!r}; use a name that starts with '{stack}_'"
         )
-    volume = Volume(id=VolumeId(id_), name=name, stack=stack, is_external=bool(request.to))
     source = tx.named(Volume, request.volume)
     if source.driver == SHARED if source else not series.node_name:
         volume = replace(volume, driver=SHARED)

@@ -10,8 +10,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.users import User
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.authorization.core.ownership import denied
-from skep.manager.workloads.authorization.core.spec_permissions import find_admin_option
+from skep.manager.workloads.authorization.core.permissions import check_access
 
 
 def check_writes(tx: Transaction, user: User | None) -> None:
@@ -34,7 +33,4 @@ def check_writes(tx: Transaction, user: User | None) -> None:
             parent = tx.get(Service, after.one_off.origin.service_id)
             assert parent is not None, after.id
             for service in (parent, after):
-                if option := find_admin_option(tx, service.id, service.task_revision):
-                    raise denied(
-                        f"only admins may run commands in service {parent.name} with {option}"
-                    )
+                check_access(tx, user, service, f"run commands in service {parent.name}")

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
 from skep.domain.claims import hosts_of
+from skep.domain.members import find_slot_in_name
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.backups import Backup, BackupSeries
@@ -28,23 +29,26 @@ from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import KINDS, View
-from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.transaction import R, Transaction
 from skep.manager.workloads.images.core.copies import stack_of
 
 
 class Owners:
-    """Resolves the stack that owns a row, even if the same transaction removes that stack."""
+    """Resolves the stack that owns a row or a name.
+
+    Given a transaction, it consults the state before that transaction, so that a request cannot
+    write the rows that authorize it.
+
+    Attributes:
+        before: The state to authorize against.
+        after: The state with the transaction's writes, for the parents of new rows.
+    """
 
     def __init__(self, view: View) -> None:
-        self._view = view
-        self._names: dict[str, str] = {}
+        self.before = view.base if isinstance(view, Transaction) else view
+        self.after = view
         self._foreign_stacks: dict[tuple[str, ...], list[str]] = {}
         self._foreign_volumes: dict[tuple[str, ...], list[Volume]] = {}
-        if isinstance(view, Transaction):
-            for before, after in view.rows():
-                row = after or before
-                if isinstance(row, Stack):
-                    self._names[row.id] = row.name
 
     def stack_of(self, row: Object) -> str | None:
         """Return the owning stack's name, "" if there is none, or None for cluster-wide rows."""
@@ -54,9 +58,7 @@ class Owners:
             case Config() | Secret() | Operation() | Volume():
                 return row.stack
             case BackupSeries() | Backup():
-                series = (
-                    self._view.get(BackupSeries, row.series_id) if isinstance(row, Backup) else row
-                )
+                series = self._get(BackupSeries, row.series_id) if isinstance(row, Backup) else row
                 return series.stack if series is not None and series.volume else None
             case Image():
                 return stack_of(row.name)
@@ -66,19 +68,15 @@ class Owners:
             case Service() | Network():
                 if row.stack_id is None:
                     return labeled_stack(row.spec.labels)
-                return self._stack_name(row.stack_id)
+                stack = self._get(Stack, row.stack_id)
+                return None if stack is None else stack.name
             case Task():
-                service = self._view.get(Service, row.service_id)
+                service = self._get(Service, row.service_id)
                 return None if service is None else self.stack_of(service)
         return None
 
-    def _stack_name(self, stack_id: str) -> str | None:
-        if stack_id not in self._names:
-            stack = self._view.get(Stack, stack_id)
-            if stack is None:
-                return None
-            self._names[stack_id] = stack.name
-        return self._names[stack_id]
+    def _get(self, kind: type[R], id_: str) -> R | None:
+        return self.before.get(kind, id_) or self.after.get(kind, id_)
 
     def find_foreign_stack(self, name: str, own_stack: str | None, user: User) -> str:
         """Return a stack outside the user's scope whose name prefix matches `name`, or "".
@@ -101,7 +99,7 @@ class Owners:
     def list_foreign_volumes(self, user: User) -> Sequence[Volume]:
         """Return the volumes outside a user's stacks. The result is cached on the first call."""
         if user.stacks not in self._foreign_volumes:
-            volumes = self._view.all(Volume)
+            volumes = self.before.all(Volume)
             self._foreign_volumes[user.stacks] = [
                 row for row in volumes if not user.covers(row.stack)
             ]
@@ -111,24 +109,50 @@ class Owners:
     def services_by_host(self) -> Mapping[str, Sequence[Service]]:
         """The services that claim each hostname, cached on first access."""
         services: dict[str, list[Service]] = {}
-        for service in self._view.all(Service):
+        for service in self.before.all(Service):
             for host in hosts_of(service.spec):
                 services.setdefault(host, []).append(service)
         return services
 
     @cached_property
-    def admin_volumes(self) -> Mapping[str, str]:
-        """The `admin_volumes` of all services, cached on first access."""
-        services = (row for row in self._view.all(Service) if row.spec.task.run.mounts)
-        return {
-            name: what for row in services for name, what in admin_volumes(row, self.stack_of(row))
-        }
+    def services_by_stack(self) -> Mapping[str, Sequence[Service]]:
+        """The services of each stack, including stacks that exist only as labels."""
+        services: dict[str, list[Service]] = {}
+        for service in self.before.all(Service):
+            services.setdefault(self.stack_of(service) or "", []).append(service)
+        return services
+
+    def find_admin_backing(self, name: str) -> str:
+        """Describe the admin-only driver or options behind a volume name or template, or return "".
+
+        They may be in the volume's row, or only in the mount with which a service created it.
+        """
+        backings, row = self._admin_volumes, self.before.named(Volume, name)
+        # Templates can match almost any name, so they count only for slots and for known users.
+        for other, backing in () if name in backings else backings.items():
+            template, literal = (name, other) if "{{" in name else (other, name)
+            if find_slot_in_name(template, literal) is not None:
+                return backing
+        for user in {place.service_name for place in row.locations} if row and backings else ():
+            service = self.before.named(Service, user)
+            for source, _ in engine_volumes(service, self.stack_of(service)) if service else ():
+                if source in backings and may_expand_to(source, name):
+                    return backings[source]
+        return backings.get(name, "")
+
+    @cached_property
+    def _admin_volumes(self) -> Mapping[str, str]:
+        rows = (row for row in self.before.all(Volume) if row.driver or row.driver_options)
+        mounts = [(row.name, as_mount(row)) for row in rows if not row.is_bind]
+        for service in self.before.all(Service):
+            if service.spec.task.run.mounts:
+                mounts += engine_volumes(service, self.stack_of(service))
+        return {name: what for name, mount in mounts if (what := find_unsafe_mount(mount))}
 
     @cached_property
     def _stacks(self) -> list[str]:
-        names = {stack.name for stack in self._view.all(Stack)}
-        names |= {self.stack_of(service) or "" for service in self._view.all(Service)}
-        return sorted(names - {""})
+        names = {stack.name for stack in self.before.all(Stack)}
+        return sorted(names.union(self.services_by_stack) - {""})
 
 
 def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
@@ -148,11 +172,15 @@ def engine_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, M
         yield from (use for use in named_volumes(service, stack) if use[1].driver != SHARED)
 
 
-def admin_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, str]]:
-    """Yield (name, description) for each engine volume that uses an admin-only driver or option."""
-    for name, mount in engine_volumes(service, stack):
-        if description := find_unsafe_mount(mount):
-            yield name, description
+def as_mount(volume: Volume) -> Mount:
+    """Return a mount that would create a volume with the same driver and options."""
+    return Mount(
+        kind=MountKind.VOLUME,
+        source=volume.name,
+        target="/",
+        driver=volume.driver,
+        driver_options=volume.driver_options,
+    )
 
 
 def check_row(user: User, row: Object, owners: Owners) -> None:
@@ -162,25 +190,17 @@ def check_row(user: User, row: Object, owners: Owners) -> None:
         raise denied(f"{describe_limits(user)} and cannot access {describe_row(row, stack)}")
 
 
-def check_name(user: User, row: Service | Network | Config | Secret, owners: Owners) -> None:
-    """Reject a name that starts with another stack's prefix.
-
-    Otherwise, the other stack's next deploy would find this object, and either use it or fail.
-    """
-    own_stack = owners.stack_of(row)
-    if stack := owners.find_foreign_stack(row.name, own_stack, user):
-        raise denied(
-            f"{describe_limits(user)}; the name of {KINDS[type(row)]} {row.name!r} has the prefix "
-            f"of stack {stack!r}: use a name that starts with '{own_stack}_'"
-        )
-
-
 def describe_row(row: Object, stack: str | None) -> str:
     """Describe a row for an error message, such as "service 'bank_web' of stack 'bank'"."""
-    description = f"{KINDS[type(row)]} {getattr(row, 'name', row.id)!r}"
-    if stack is None or isinstance(row, Stack):
-        return description
-    return f"{description} of stack {stack!r}" if stack else f"{description} (not in a stack)"
+    name = getattr(row, "name", row.id)
+    return describe_object(KINDS[type(row)], name, None if isinstance(row, Stack) else stack)
+
+
+def describe_object(kind: str, name: str, stack: str | None) -> str:
+    """Describe an object as `describe_row` does, even if it has no row."""
+    if stack is None:
+        return f"{kind} {name!r}"
+    return f"{kind} {name!r} of stack {stack!r}" if stack else f"{kind} {name!r} (not in a stack)"
 
 
 def describe_limits(user: User) -> str:

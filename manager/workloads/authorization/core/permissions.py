@@ -16,9 +16,7 @@ from skep.domain.identity import Caller
 from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.rows.objects import (
-    Config,
     IdempotencyRecord,
-    Network,
     Object,
     ProcessPolicy,
     Revision,
@@ -30,28 +28,24 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
-from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.database.store.core.authors import UNKNOWN_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
-from skep.manager.orchestration.services.revisions import same_tasks
+from skep.manager.orchestration.services.revisions import same_tasks, spec_of
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
+from skep.manager.workloads.authorization.core.naming import check_label, check_name
 from skep.manager.workloads.authorization.core.ownership import (
     Owners,
-    check_name,
+    as_mount,
     check_row,
     denied,
     describe_limits,
     describe_user,
 )
-from skep.manager.workloads.authorization.core.spec_permissions import (
-    check_hosts,
-    check_spec,
-    find_admin_option,
-    process_use,
-)
+from skep.manager.workloads.authorization.core.restrictions import list_restrictions, process_use
+from skep.manager.workloads.authorization.core.spec_permissions import check_hosts, check_spec
 from skep.manager.workloads.resources.core.volumes import only_changes_removed_volumes
 
 # Rows that are written as a side effect of other changes.
@@ -76,19 +70,27 @@ def limited_user(view: View, caller: Caller | None) -> User | None:
 
 
 def check_writes(tx: Transaction, user: User) -> None:
-    """Raise CallError if a transaction modifies anything outside the user's permissions."""
+    """Raise CallError if a transaction modifies anything outside the user's permissions.
+
+    Every write is authorized against the state before the transaction; see `Owners`.
+    """
     owners = Owners(tx)
     for before, after in tx.rows():
         if only_changes_removed_volumes(before, after):
             continue  # The volume rows are checked separately.
-        for row in (before, after):
-            if row is not None and not isinstance(row, _BOOKKEEPING_KINDS):
-                check_row(user, row, owners)
-        if before is None and isinstance(after, Network | Config | Secret):
-            check_name(user, after, owners)
+        if isinstance(after or before, _BOOKKEEPING_KINDS):
+            continue
+        for row in filter(None, (before, after)):
+            check_row(user, row, owners)
+        if after is None:
+            continue
         # A run uses only what its service already uses; see `oneoffs`.
         if isinstance(after, Service) and after.one_off is None:
             check_service(tx, user, before, after, owners)
+            continue
+        if before is None:
+            check_name(user, after, owners)
+        check_label(user, before, after)
         if isinstance(after, Secret):
             _check_certificate(user, after)
         if isinstance(after, Volume):
@@ -107,7 +109,8 @@ def check_service(
     owners = owners or Owners(view)
     if before is None:
         check_name(user, after, owners)
-    check_spec(view, user, before, after, owners)
+    check_label(user, before, after)
+    check_spec(owners, user, before, after)
     check_hosts(user, before, after, owners)
     check_ports(view, user, before, after)
 
@@ -130,9 +133,10 @@ def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Servic
         if before is None and isinstance(after, StackRevision) and after.is_checked:
             stored.update((spec, after.stack_id) for spec in after.spec.services)
     for spec, stack_id in stored.items():
-        existing = tx.named(Service, spec.name)
-        if existing is None or existing.spec != spec:
-            yield existing, Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack_id)
+        applied = tx.named(Service, spec.name)
+        if applied is None or applied.spec != spec:
+            stored_as = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack_id)
+            yield tx.base.named(Service, spec.name), stored_as
 
 
 def check_processes(tx: Transaction) -> None:
@@ -161,16 +165,41 @@ def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
         check_row(user, row, owners)
 
 
-def check_exec(view: View, user: User, task: Task) -> None:
-    """Raise CallError unless the user may execute commands in a task.
+def check_access(view: View, user: User, service: Service, action: str) -> None:
+    """Raise CallError (PERMISSION_DENIED) unless the user could have deployed a service's spec.
 
-    The task must be in one of the user's stacks and must not use admin-only options.
+    Everything that runs in a service or reads from it must pass this check. Only reading its logs
+    and metrics, and scaling, restarting, rolling back and removing it are exempt.
+
+    Args:
+        view: The cluster state.
+        user: A limited user.
+        service: The service, with the spec in question.
+        action: Completes "only admins may", such as "run job shop_report".
     """
-    check_row(user, task, Owners(view))
-    if option := find_admin_option(view, task.service_id, task.revision):
-        raise denied(
-            f"only admins may execute commands in task {task.name} because it has {option}"
-        )
+    _check_access(Owners(view), user, service, action)
+
+
+def _check_access(owners: Owners, user: User, service: Service, action: str) -> None:
+    check_row(user, service, owners)
+    for restriction in list_restrictions(owners, user, service):
+        raise denied(f"only admins may {action} because it has {restriction.description}")
+
+
+def check_exec(view: View, user: User, task: Task, action: str = "execute commands in") -> None:
+    """Apply `check_access` to the spec that a task runs, which may not be its service's latest."""
+    owners, action = Owners(view), f"{action} task {task.name}"
+    check_row(user, task, owners)
+    service, spec = (
+        view.get(Service, task.service_id),
+        spec_of(view, task.service_id, task.revision),
+    )
+    if service is None or spec is None:
+        raise denied(f"only admins may {action} because its spec is no longer stored")
+    _check_access(owners, user, replace(service, spec=spec), action)
+    # A run has only part of its service's spec, but may hold the service's data.
+    if service.one_off and (origin := view.get(Service, service.one_off.origin.service_id)):
+        _check_access(owners, user, origin, action)
 
 
 def check_volume(view: View, user: User, volume: Volume) -> None:
@@ -180,14 +209,22 @@ def check_volume(view: View, user: User, volume: Volume) -> None:
     """
     owners = Owners(view)
     check_row(user, volume, owners)
-    _check_options(user, volume, owners.admin_volumes.get(volume.name, ""))
+    # A row records the first stack that used the volume, which an admin may have lent it to.
+    is_named = volume.name.startswith(f"{volume.stack}_")
+    if stack := "" if is_named else owners.find_foreign_stack(volume.name, volume.stack, user):
+        raise denied(f"{describe_limits(user)}; volume {volume.name!r} may belong to {stack!r}")
+    _check_options(user, volume, owners.find_admin_backing(volume.name))
 
 
 def is_admin_volume(view: View, volume: Volume) -> bool:
     """Return whether a volume's driver or options restrict its files to admins."""
-    defined_with = Owners(view).admin_volumes.get(volume.name, "")
-    user = stack_deployer(volume.stack)
-    return bool(_denial_reason(partial(_check_options, user, volume, defined_with)))
+    return bool(find_unsafe_mount(as_mount(volume)) or Owners(view).find_admin_backing(volume.name))
+
+
+def is_admin_service(view: View, service: Service) -> bool:
+    """Return whether a deployer of only the service's own stack could not have deployed it."""
+    owners = Owners(view)
+    return any(list_restrictions(owners, stack_deployer(owners.stack_of(service) or ""), service))
 
 
 def service_permissions(view: View, caller: Caller | None, service: Service) -> Permissions:
@@ -210,16 +247,31 @@ def service_permissions(view: View, caller: Caller | None, service: Service) -> 
     if denial:
         return Permissions(can_read_logs=not scope_denial, denial_reason=denial)
 
-    def check(row: Revision) -> None:
-        # Updating the current spec keeps the options that it already has.
-        before = None if row.number == service.revision else service
-        check_spec(view, user, before, replace(service, spec=row.spec), owners)
+    def check_rollback(row: Revision) -> None:
+        check_spec(owners, user, service, replace(service, spec=row.spec))
 
+    def is_unrestricted(spec: ServiceSpec | None) -> bool:
+        return spec is not None and not any(
+            list_restrictions(owners, user, replace(service, spec=spec))
+        )
+
+    # The current revision is listed only if the user may edit it.
+    allowed = (
+        row
+        for row in stored
+        if (
+            is_unrestricted(row.spec)
+            if row.number == service.revision
+            else not _denial_reason(partial(check_rollback, row))
+        )
+    )
     return Permissions(
         can_read_logs=True,
-        revisions=tuple(row.number for row in stored if not _denial_reason(partial(check, row))),
+        revisions=tuple(row.number for row in allowed),
         exec_revisions=tuple(
-            number for number in task_revisions if not find_admin_option(view, service.id, number)
+            number
+            for number in task_revisions
+            if is_unrestricted(spec_of(view, service.id, number))
         ),
     )
 
@@ -273,14 +325,7 @@ def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
     `defined_with` describes any admin-only options that a service sets for the volume but that are
     missing from its row.
     """
-    mount = Mount(
-        kind=MountKind.VOLUME,
-        source=volume.name,
-        target="/",
-        driver=volume.driver,
-        driver_options=volume.driver_options,
-    )
-    if description := find_unsafe_mount(mount) or defined_with:
+    if description := find_unsafe_mount(as_mount(volume)) or defined_with:
         raise denied(
             f"volume {volume.name!r}: only admins may use {description}, not {describe_user(user)}"
         )

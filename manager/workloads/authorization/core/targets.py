@@ -41,6 +41,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.operations import CancelOperationRequest, Operation
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.preview import is_allowed
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import labeled_stack
@@ -60,6 +61,9 @@ MESSAGE_LIMIT = 1_000
 def check_targets(view: View, caller: Caller | None, method: str, request: Any) -> None:
     """Reject a limited user's call unless all of its targets belong to that user's stacks.
 
+    Unless the call is one of `OPERATIONAL_METHODS`, the user must also have been able to deploy the
+    services, tasks and volumes among its targets.
+
     Args:
         view: The state in which the owners are looked up.
         caller: Who makes the call. Admins, managers and the process itself (None) always pass.
@@ -74,11 +78,28 @@ def check_targets(view: View, caller: Caller | None, method: str, request: Any) 
     if user is None:
         return
     try:
-        permissions.check_rows(view, user, TARGETS.get(method, _cluster)(view, request))
+        rows = TARGETS.get(method, _cluster)(view, request)
+        if method in OPERATIONAL_METHODS:
+            permissions.check_rows(view, user, rows)
+        else:
+            _check_access(view, user, rows, method.rpartition("/")[2])
     except CallError as error:
         if len(error.message) <= MESSAGE_LIMIT:
             raise
         raise CallError(error.code, f"{error.message[:MESSAGE_LIMIT]}...") from None
+
+
+def _check_access(view: View, user: User, rows: Iterable[Object], call: str) -> None:
+    for row in rows:
+        match row:
+            case Service():
+                permissions.check_access(view, user, row, f"call {call} for service {row.name}")
+            case Task():
+                permissions.check_exec(view, user, row, f"call {call} for")
+            case Volume():
+                permissions.check_volume(view, user, row)
+            case _:
+                permissions.check_rows(view, user, (row,))
 
 
 def _by_ref(kind: type[Object]) -> FindTargets:
@@ -277,3 +298,15 @@ TARGETS: Mapping[str, FindTargets] = {
     for name, find_targets in calls.items()
 }
 """The function that finds the targets of each write or plan that a limited user may request."""
+
+OPERATIONAL_METHODS = frozenset(
+    f"skep.v1.Control/{name}"
+    for names in (
+        # `spec_permissions` authorizes the spec that these calls store.
+        "PlanStack DeployStack CreateService UpdateService RollbackService",
+        # These calls only stop, restart, roll back or remove.
+        "AbortService PauseJob RestartTask OverrideBudget RemoveTask RemoveService RemoveVolume",
+    )
+    for name in names.split()
+)
+"""The calls that a user may make for a service or volume that the user could not have deployed."""

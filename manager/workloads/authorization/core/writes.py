@@ -17,7 +17,13 @@ from skep.manager.database.store.core.authors import UNKNOWN_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
-from skep.manager.workloads.authorization.core import node_costs, oneoffs, permissions, spec_limits
+from skep.manager.workloads.authorization.core import (
+    external,
+    node_costs,
+    oneoffs,
+    permissions,
+    spec_limits,
+)
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.resources.core import quotas, restarts
 
@@ -43,6 +49,7 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         spec_limits.check_totals(tx, user)
     oneoffs.check_writes(tx, user)
     admission.check_writes(tx, user)
+    external.check_writes(tx, user)
     # This reads the sizes of files, so it follows the checks of who may use them.
     node_costs.check_costs(tx, user)
     restarts.check_restarts(tx)

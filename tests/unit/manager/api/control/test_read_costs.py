@@ -144,7 +144,7 @@ def authorize_templates(count: int) -> Work:
     row = as_row(mounting("web", *(f"shop_{n}" + "{{.Task.Slot}}" for n in range(count))), SHOP.id)
     stacks = (replace(SHOP, id=f"shop{n}", name=f"shop_{n}") for n in range(count))
     view = store(SHOP, *stacks, *make_volumes(count))
-    return lambda: check_spec(view, ANNA, None, row, Owners(view))
+    return lambda: check_spec(Owners(view), ANNA, None, row)
 
 
 def roll_back(old: list[ServiceSpec], new: list[ServiceSpec]) -> Callable[[], tuple[str, ...]]:

@@ -124,5 +124,5 @@ def test_read_only_offer_does_not_allow_writes() -> None:
         permissions.check_service(tx, user, None, make_service(spec, STACK.name))
 
     mount(read_only=True)
-    with pytest.raises(CallError, match="may belong to stack 'shop'"):
+    with pytest.raises(CallError, match="belongs to stack 'shop'"):
         mount(read_only=False)

@@ -1,0 +1,186 @@
+"""Answers one question: could this user have deployed this spec?
+
+`list_restrictions` is the only place that decides it. `spec_permissions` applies the answer to
+changes, and `permissions` to everything that runs in a service or reads from it.
+
+Hostnames and published ports are not restrictions. Once a service has them, its deployers may keep
+them in any spec.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from skep.domain.options.confinement import find_unsafe_process_target
+from skep.domain.options.service import iter_admin_only_settings
+from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.images import builtin_images
+from skep.domain.rows.objects import Cluster, Config, Network, ProcessPolicy, Service, Volume
+from skep.domain.rows.users import User
+from skep.domain.spec.preview import READ_ONLY
+from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.manager.database.store.core.tables import KINDS, View
+from skep.manager.orchestration.services.previews import is_offered
+from skep.manager.orchestration.services.revisions import files_of
+from skep.manager.workloads.authorization.core.ownership import (
+    Owners,
+    describe_limits,
+    describe_object,
+    describe_user,
+    engine_volumes,
+    named_volumes,
+)
+from skep.manager.workloads.authorization.core.previews.boundary import can_write
+from skep.manager.workloads.images.core.copies import stack_of
+
+
+class Restriction(NamedTuple):
+    """A part of a spec that a user may not deploy."""
+
+    key: tuple[str, ...]
+    """Identifies the privilege across revisions. All versions of a secret have the same key."""
+    description: str
+    """A noun phrase, such as "secret 'key' of stack 'bank'"."""
+    message: str
+    """The error for a user who tries to deploy it."""
+    field: str = ""
+
+
+def list_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+    """Yield everything in `service.spec` that the user may not deploy.
+
+    This covers admin-only options, and the volumes, secrets, configs, networks and images that the
+    spec uses. Registry credentials follow from the service's stack, which the caller must check.
+    """
+    for field, description in _list_admin_options(owners.before, service.spec):
+        message = (
+            f"service {service.name!r} requests {description}, which only admins may use, not "
+            f"{describe_user(user)}"
+        )
+        yield Restriction((field, description), description, message, f"spec.{field}")
+    yield from _list_foreign_volumes(owners, user, service)
+    yield from _list_admin_volumes(owners, user, service)
+    for kind, name, family, stack in _list_used_objects(owners, service):
+        is_shared = stack == "" and kind != "secret"
+        if not is_shared and not _may_use(owners, user, service, stack, f"{kind}:{name}"):
+            description = describe_object(kind, name, stack)
+            message = f"{describe_limits(user)}; service {service.name!r} uses {description}"
+            yield Restriction((kind, stack or "", family), description, message)
+
+
+def process_use(view: View) -> ProcessPolicy:
+    """Return who may run processes without a container in this cluster."""
+    return next((row.processes for row in view.all(Cluster)), ProcessPolicy.DEPLOYERS)
+
+
+def list_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yield the field path and description of each admin-only mount target of a process."""
+    if spec.task.engine == PROCESS:
+        for mount in spec.task.run.mounts:
+            if description := find_unsafe_process_target(mount.target):
+                yield "task.run.mounts", description
+
+
+def _list_admin_options(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    yield from iter_admin_only_settings(spec)
+    if spec.task.engine == PROCESS and process_use(view) is not ProcessPolicy.DEPLOYERS:
+        yield "task.engine", "a process without a container"
+    yield from list_unsafe_targets(spec)
+
+
+def _list_used_objects(
+    owners: Owners, service: Service
+) -> Iterator[tuple[str, str, str, str | None]]:
+    """Yield the kind, name, family and stack of each config, secret, network and image.
+
+    A row that only the transaction has is authorized as a new row. Unlike a volume, it cannot stand
+    for something that already exists.
+    """
+    spec, own_stack = service.spec, owners.stack_of(service)
+    for kind, use in files_of(spec):
+        file: Any = owners.before.get(kind, use.id) or owners.after.get(kind, use.id)
+        if file is not None:
+            yield KINDS[kind], file.name, file.family or file.name, file.stack
+        elif kind is not Config:
+            # Tasks that are stopping still have a secret that was removed.
+            stack = own_stack if use.name.startswith(f"{own_stack}_") else ""
+            yield KINDS[kind], use.name, use.name, stack
+    for name in (use.network for use in spec.task.networks):
+        if network := owners.before.named(Network, name) or owners.after.named(Network, name):
+            yield "network", name, name, owners.stack_of(network)
+    for image in builtin_images(spec):
+        yield "image", image.repository, image.repository, stack_of(image.repository)
+
+
+def _may_use(owners: Owners, user: User, service: Service, stack: str | None, needed: str) -> bool:
+    """Return whether an object is in the user's stacks, or is offered to the service's preview."""
+    if stack is None:
+        return False
+    if user.covers(stack):
+        return True
+    return bool(stack) and is_offered(owners.after, owners.stack_of(service) or "", stack, needed)
+
+
+def _list_foreign_volumes(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+    """Yield the volumes that belong to other stacks, or that may contain anyone's data.
+
+    Nodes keep the data of removed stacks, and may have volumes that the cluster does not manage.
+    """
+    if user.covers(""):
+        return
+    own_stack = owners.stack_of(service)
+    for source, _ in named_volumes(service, own_stack):
+        if problem := _find_volume_problem(owners, user, service, source):
+            message = (
+                f"{describe_limits(user)}; volume {source!r} of service {service.name!r} "
+                f"{problem}: use a name that starts with '{own_stack}_'"
+            )
+            yield Restriction(("volume", source), f"volume {source!r}, which {problem}", message)
+
+
+def _find_volume_problem(owners: Owners, user: User, service: Service, source: str) -> str:
+    """Return why a user may not mount a volume, such as "belongs to stack 'bank'", or ""."""
+
+    def may_use(stack: str, name: str) -> bool:
+        mounts = service.spec.task.run.mounts
+        is_written = any(can_write(mount) and may_expand_to(mount.source, name) for mount in mounts)
+        needed = f"volume:{name}{'' if is_written else READ_ONLY}"
+        return _may_use(owners, user, service, stack, needed)
+
+    own_stack, is_literal = owners.stack_of(service), "{{" not in source
+    is_named = source.startswith(f"{own_stack}_")
+    row = owners.before.named(Volume, source)
+    # A stack that appears later does not take over the volumes that have its prefix.
+    is_settled = row is not None and source.startswith(f"{row.stack}_")
+    stack = "" if is_settled else owners.find_foreign_stack(source, own_stack, user)
+    if stack and not (is_literal and may_use(stack, source)):
+        return f"may belong to stack {stack!r}"
+    if row is None and not is_named and not stack:
+        return "may already contain other users' data"
+    rows = [] if row is None else [row]
+    if not is_literal:
+        # To limit the cost, only other users' volumes with the same prefix are matched.
+        prefix = source.partition("{{")[0].rstrip()
+        foreign = (row for row in owners.list_foreign_volumes(user) if row.name.startswith(prefix))
+        rows = [row for row in foreign if may_expand_to(source, row.name)]
+    for row in rows:
+        if not user.covers(row.stack) and not may_use(row.stack, row.name):
+            return f"belongs to {f'stack {row.stack!r}' if row.stack else 'no stack'}"
+    return ""
+
+
+def _list_admin_volumes(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+    """Yield the volumes that are backed by something that only admins may use.
+
+    The container engine reuses an existing volume, whatever options a mount has. Agents make the
+    final check, because only agents can list every volume.
+    """
+    for name, _ in engine_volumes(service, owners.stack_of(service)):
+        if backing := owners.find_admin_backing(name):
+            message = (
+                f"volume {name!r} of service {service.name!r} was defined with {backing}, which "
+                f"only admins may use, not {describe_user(user)}; use a different volume name"
+            )
+            description = f"volume {name!r}, which was defined with {backing}"
+            yield Restriction(("backing", name), description, message, "spec.task.run.mounts")
