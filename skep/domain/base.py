@@ -6,6 +6,7 @@ represented as `Pairs`: tuples of (key, value), sorted by key, with unique keys.
 
 from __future__ import annotations
 
+import re
 import threading  # noqa: TID251 - a lock, and no thread
 import types
 import typing
@@ -32,6 +33,7 @@ SECOND_NS = 1_000_000_000
 MAX_TIME_NS = 2**63 - 1
 """The largest representable time (the maximum int64)."""
 
+_PAIRS_HINT = re.compile(r"Pairs|(Confidential|Annotated)\[Pairs\b.*")
 _DECODER_LOCK = threading.Lock()
 
 S = TypeVar("S", bound="Struct")
@@ -55,7 +57,7 @@ class Struct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         """
         super().__init_subclass__(**options)
         names = tuple(
-            name for name, annotation in cls.__annotations__.items() if annotation == "Pairs"
+            name for name, hint in cls.__annotations__.items() if _PAIRS_HINT.fullmatch(str(hint))
         )
         if names:
 
@@ -113,7 +115,9 @@ def decoder(kind: type[S]) -> Callable[[bytes], S]:
 
 
 def unwrap_type(annotation: Any) -> Any:
-    """Return the underlying type, without NewType wrappers and "| None". `Text` becomes `str`."""
+    """Return the underlying type, without NewType, Annotated and "| None". `Text` is `str`."""
+    if typing.get_origin(annotation) is typing.Annotated:
+        annotation = annotation.__origin__
     while hasattr(annotation, "__supertype__"):
         annotation = annotation.__supertype__
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.base import Pairs
+from skep.domain.base import Pairs, unwrap_type
 from skep.domain.rows.objects import Task
 
 
@@ -21,7 +21,8 @@ def to_json_value(obj: Any) -> Any:
         fields = {}
         for field in msgspec.structs.fields(obj):
             value = getattr(obj, field.name)
-            fields[field.name] = dict(value) if field.type == Pairs else to_json_value(value)
+            is_map = unwrap_type(field.type) == Pairs
+            fields[field.name] = dict(value) if is_map else to_json_value(value)
         return fields | ({"name": obj.name} if isinstance(obj, Task) else {})
     if isinstance(obj, enum.Enum):
         return obj.value

@@ -16,7 +16,7 @@ import msgspec
 from hypothesis import strategies as st
 
 from skep.domain import identity, mesh
-from skep.domain.base import Pairs, Struct, pairs
+from skep.domain.base import Pairs, Struct, pairs, unwrap_type
 from skep.domain.messages import (
     attach,
     autolock,
@@ -189,7 +189,7 @@ def minimal_instance(kind: type[Struct]) -> Struct:
     values: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
         if field.required:
-            field_type = getattr(field.type, "__supertype__", field.type)
+            field_type = unwrap_type(field.type)
             if isinstance(field_type, type) and issubclass(field_type, Struct):
                 values[field.name] = minimal_instance(field_type)
             elif isinstance(field_type, type) and issubclass(field_type, enum.Enum):
@@ -223,6 +223,8 @@ Maker = Callable[[Random, int], Any]
 @functools.cache
 def _maker(annotation: Any) -> Maker:
     """Return a function that generates a value of this type from an RNG and a list length limit."""
+    if typing.get_origin(annotation) is typing.Annotated:
+        return _maker(annotation.__origin__)
     if annotation == Pairs:
         return lambda rng, limit: pairs(
             (_text(rng, limit), _text(rng, limit)) for _ in range(rng.randint(0, limit))

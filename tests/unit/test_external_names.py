@@ -99,6 +99,8 @@ def format_members(members: typing.Iterable[str]) -> str:
 
 def format_type(annotation: Any, nested: list[Any]) -> str:
     """Describe how a type is encoded. Appends the classes that it refers to to `nested`."""
+    if typing.get_origin(annotation) is typing.Annotated:
+        annotation = annotation.__origin__
     while hasattr(annotation, "__supertype__"):
         annotation = annotation.__supertype__
     if origin := typing.get_origin(annotation):

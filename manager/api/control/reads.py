@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from skep.domain import stackstatus
 from skep.domain.base import Struct, replace
@@ -30,7 +30,7 @@ from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.authorization.core import audit, permissions
-from skep.manager.workloads.authorization.core.redaction import Redactor
+from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from skep.manager.workloads.images.core import registry
 from skep.manager.workloads.resources.core import autolock, files, networks, storage, volumes
 from skep.manager.workloads.resources.core.data_problems import with_data_problems
@@ -45,7 +45,6 @@ from skep.manager.workloads.stacks.core.docker_stacks import find_failure
 from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
 from skep.runtime.env import Env
 
-S = TypeVar("S", bound=Struct)
 Read = Callable[[Any], Struct | Awaitable[Struct]]
 
 
@@ -105,19 +104,6 @@ class Reads:
             ),
             "skep.v1.Users": (self._list_users, self._list_audit_entries, self._get_permissions),
         }
-
-    async def redact(self, response: S) -> S:
-        """Redact a response for the current caller, periodically yielding to the event loop."""
-        redactor = Redactor(self._tables, current_caller.get())
-        if redactor.scope is None or not type(response).__name__.startswith("List"):
-            return redactor.apply(response)
-        lists: dict[str, tuple[Struct, ...]] = {}
-        for name in response.__struct_fields__:
-            items = getattr(response, name)
-            if isinstance(items, tuple) and items and isinstance(items[0], Struct):
-                paced = with_pauses(self._env, items)
-                lists[name] = tuple([redactor.apply(item) async for item in paced])
-        return replace(redactor.apply(replace(response, **dict.fromkeys(lists, ()))), **lists)
 
     @property
     def _tables(self) -> Tables:
@@ -324,7 +310,9 @@ class Reads:
 
     def _list_images(self, request: ListImagesRequest) -> ListImagesResponse:
         redactor = Redactor(self._tables, current_caller.get())
-        images = [image for image in self._tables.all(Image) if redactor.may_see_digests(image)]
+        images = [
+            image for image in self._tables.all(Image) if redactor.get_access(image) >= Access.LOGS
+        ]
         images.sort(key=lambda image: (image.name, -image.pushed_at_ns))
         return ListImagesResponse(images=tuple(images), version=self._version)
 

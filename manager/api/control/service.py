@@ -42,6 +42,7 @@ from skep.manager.api.control.images import ImageResolver
 from skep.manager.api.control.lost_files import probe_lost_files
 from skep.manager.api.control.paths import PathProber
 from skep.manager.api.control.reads import Read, Reads
+from skep.manager.api.responses import Responses
 from skep.manager.cluster.context import ApiContext
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.reconciler.index import LiveIndex
@@ -157,6 +158,7 @@ class Control:
         self._rate_limiter = RateLimiter()
         self._owners = LiveIndex(store, quotas.UsageIndex)
         store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
+        self._responses = Responses(env, store)
         self._reads = Reads(env, store, leader, release, self._owners)
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -183,7 +185,7 @@ class Control:
             return await self._mutation(method, FEATURES[method].load())(data)
         request = self._decode(METHODS[method].request, data)
         await catch_up(self._store)
-        return codec.encode(await self._call_feature(method, request))
+        return await self._responses.encode(await self._call_feature(method, request))
 
     def _call_feature(self, method: str, request: Struct) -> Any:
         async def mutate(change: Callable[..., Any], request: Struct) -> Struct:
@@ -264,7 +266,8 @@ class Control:
                     check_targets(tx, caller, method, request)
                 return run_once(tx, method, request, hints["return"], write)
 
-            return codec.encode(self._refresh(await self._commit(caller, request, run)))
+            response = self._refresh(await self._commit(caller, request, run))
+            return await self._responses.encode(response, is_authorized=True)
 
         return handle
 
@@ -339,7 +342,8 @@ class Control:
 
         await self._meter.wait()
         tx = Transaction(self._store.tables, self._store.wall_ns)
-        return codec.encode(self._run_as(tx, caller, request, plan))
+        response = self._run_as(tx, caller, request, plan)
+        return await self._responses.encode(response, is_authorized=True)
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:
         kind = METHODS[method].request
@@ -353,7 +357,7 @@ class Control:
             await self._meter.wait()
             response = read(request)
             response = response if isinstance(response, Struct) else await response
-            return codec.encode(await self._reads.redact(response))
+            return await self._responses.encode(response)
 
         at_leader = self._leader.call_handlers(method, handle)
 

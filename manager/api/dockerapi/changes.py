@@ -111,6 +111,8 @@ class WriteHandlers:
         index = _parse_version(request)
         for _attempt in range(ATTEMPTS):
             service = resolve(self._context.tables, Service, ref)
+            # Check ownership first, because comparing the specs would confirm a guessed value.
+            self._context.check_owner("UpdateService", service)
             if index != spec_index(self._context.tables, service):
                 raise OutOfSequence
             try:

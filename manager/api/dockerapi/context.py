@@ -13,11 +13,12 @@ from skep.api import codec
 from skep.domain.identity import current_caller
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from skep.domain.messages.managers import ListManagersRequest, ListManagersResponse
-from skep.domain.rows.objects import Config, Object, Secret
+from skep.domain.rows.objects import Config, Object, Secret, Service
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.manager.api.dockerapi.channel import LocalChannel
 from skep.manager.api.dockerapi.core.facts import Facts
 from skep.manager.api.dockerapi.core.filters import Filters, scan
+from skep.manager.api.responses import cache_rows
 from skep.manager.cluster.leader.bootstrap import ManagerConfig
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.rpc.pauses import with_pauses
@@ -25,8 +26,9 @@ from skep.manager.database.store.core.tables import Tables, View
 from skep.manager.database.store.store import Store
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard, record_denials
 from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
-from skep.manager.workloads.authorization.core.redaction import RedactedView, Redactor
-from skep.runtime.env import Env, Service
+from skep.manager.workloads.authorization.core.redaction import RedactedView, Redactor, RowCache
+from skep.runtime.env import Env
+from skep.runtime.env import Service as Served
 
 CONTROL = "skep.v1.Control/"
 
@@ -44,6 +46,7 @@ class Context:
     channel: LocalChannel
     barrier: ReadBarrier
     reachability: Reachability
+    row_cache: RowCache
     note: RecordCall = discard
 
     @property
@@ -66,17 +69,20 @@ class Context:
 
     @property
     def redactor(self) -> Redactor:
-        """A redactor that hides other stacks' sensitive data from the current caller."""
-        return Redactor(self.tables, current_caller.get())
+        """A redactor that hides what the current caller may not read."""
+        return Redactor(self.tables, current_caller.get(), self.row_cache)
 
     @property
     def visible(self) -> View:
         """A view of the store, redacted for the current caller."""
         redactor = self.redactor
-        return self.tables if redactor.scope is None else RedactedView(self.tables, redactor)
+        return self.tables if redactor.scope is None else RedactedView(self.tables, redactor.apply)
 
     async def select(self, kind: type[R], filters: Filters) -> list[R]:
-        """Like `skep.manager.api.dockerapi.core.filters.select`, but yield to the event loop."""
+        """Like `skep.manager.api.dockerapi.core.filters.select`, but yield to the event loop.
+
+        The rows are not redacted. Filters must not match confidential values.
+        """
         rows = scan(self.tables, kind, filters, self.facts)
         return [row async for row in with_pauses(self.env, rows) if row is not None]
 
@@ -90,7 +96,7 @@ class Context:
         await self.barrier.wait()
         await self.channel.meter.wait()
 
-    def check_owner(self, method: str, target: Config | Secret) -> None:
+    def check_owner(self, method: str, target: Config | Secret | Service) -> None:
         """Authorize a locally served request as if it were the Skep API call `method`.
 
         Raises:
@@ -102,12 +108,12 @@ class Context:
 
 
 def create_context(
-    env: Env, store: Store, leader: LeaderClient, config: ManagerConfig, service: Service
+    env: Env, store: Store, leader: LeaderClient, config: ManagerConfig, service: Served
 ) -> Context:
     """Create the context for a manager that serves `service`."""
     channel, barrier = LocalChannel(env, service), ReadBarrier(env, store, leader)
     reachability = Reachability(env, channel)
-    return Context(env, store, leader, config, channel, barrier, reachability)
+    return Context(env, store, leader, config, channel, barrier, reachability, cache_rows(store))
 
 
 BARRIER_METHOD = "skep.v1.Control/GetCluster"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import current_caller
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object, Task
@@ -15,7 +15,12 @@ from skep.manager.api.dockerapi.core.objects import Converter
 from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
-from skep.manager.workloads.authorization.core.redaction import Redactor
+from skep.manager.workloads.authorization.core.redaction import (
+    Access,
+    RedactedView,
+    Redactor,
+    RowCache,
+)
 from skep.runtime.env import Env
 
 # Listing thousands of objects takes tens of milliseconds, or hundreds with a cold cache. Yield to
@@ -51,16 +56,17 @@ async def in_batches(env: Env, rows: Iterable[Item]) -> AsyncIterator[Item]:
 
 
 class ObjectCache:
-    """A cache of the encoded Docker objects of one kind."""
+    """A cache of the encoded Docker objects of one kind, for each level of access."""
 
     def __init__(
-        self, env: Env, store: Store, row_type: type[Object], converter: Converter
+        self, env: Env, store: Store, row_type: type[Object], converter: Converter, rows: RowCache
     ) -> None:
         self._env = env
         self._store = store
+        self._rows = rows
         self._row_type = row_type
         self._converter = converter
-        self._entries: dict[str, _CacheEntry] = {}
+        self._entries: dict[Access, dict[str, _CacheEntry]] = {access: {} for access in Access}
         self._generation = 0
         store.subscribe(self._on_changes)
 
@@ -68,7 +74,8 @@ class ObjectCache:
         for change in changes:
             if type(change.row) is self._row_type:
                 if change.action is WatchAction.REMOVE:
-                    self._entries.pop(change.row.id, None)
+                    for entries in self._entries.values():
+                        entries.pop(change.row.id, None)
             elif type(change.row) is not Task:
                 # Objects can depend on rows of any other kind except tasks, which change most
                 # often.
@@ -95,27 +102,23 @@ class ObjectCache:
         return b"".join((b"[", *parts[:-1], b"]"))
 
     def _pieces(self, row: Object, redactor: Redactor) -> _Pieces:
-        pieces = self._pieces_with_digests(row, redactor)
-        # A task's object includes its service's spec, which is not part of the task row.
-        if redactor.may_see_digests(row) or not mentions_digest(data := b"".join(pieces[:-1])):
-            return pieces
-        return strip_digests(data.decode()).encode(), pieces[-1]
-
-    def _pieces_with_digests(self, row: Object, redactor: Redactor) -> _Pieces:
-        entry, view = self._entries.get(row.id), self._store.tables
-        if (redacted := redactor.hide_errors(row)) is not row:
-            # The cache is shared by all callers.
-            return _encode_pieces(self._converter.to_object(view, redacted))
+        access, view = redactor.get_access(row), self._store.tables
+        entry = self._entries[access].get(row.id)
         is_current = entry is not None and entry.row is row and entry.generation == self._generation
         if entry is not None and is_current and not self._converter.uses_facts:
             return entry.pieces
         key = self._converter.key(view, row)
-        if entry is None or entry.key != key:
-            pieces = _encode_pieces(self._converter.to_object(view, row))
-        else:
-            pieces = entry.pieces
-        self._entries[row.id] = _CacheEntry(row, self._generation, key, pieces)
+        pieces = self._convert(row, access) if entry is None or entry.key != key else entry.pieces
+        self._entries[access][row.id] = _CacheEntry(row, self._generation, key, pieces)
         return pieces
+
+    def _convert(self, row: Object, access: Access) -> _Pieces:
+        tables = self._store.tables
+        # An object includes parts of other rows, such as a task's spec. They get the same level of
+        # access, so that the result is the same for all callers that have this level.
+        redact = partial(self._rows.redact, tables, access=access)
+        view = tables if access is Access.FULL else RedactedView(tables, redact)
+        return _encode_pieces(self._converter.to_object(view, redact(row)))
 
 
 def _encode_pieces(obj: dict[str, Any]) -> _Pieces:

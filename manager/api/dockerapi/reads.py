@@ -39,9 +39,10 @@ class ReadHandlers:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        env, store = context.env, context.store
         self._caches: dict[type[Object], ObjectCache] = {
-            row_type: ObjectCache(env, store, row_type, converter)
+            row_type: ObjectCache(
+                context.env, context.store, row_type, converter, context.row_cache
+            )
             for row_type, converter in objects.converters(lambda: context.facts).items()
         }
 
@@ -175,7 +176,8 @@ class ReadHandlers:
         await self._context.authorize("GetNetwork")
         row = resolve(self._tables, Network, ref)
         if request.flag("verbose"):
-            return json_response(network_object(self._tables, row, verbose=True))
+            row = self._context.redactor.apply(row)
+            return json_response(network_object(self._context.visible, row, verbose=True))
         return Response(body=self._caches[Network].encode(row))
 
     async def _empty_list(self, request: Request, _: str) -> Response:
@@ -185,9 +187,8 @@ class ReadHandlers:
         """Report disk usage with unknown sizes, because managers do not track them."""
         await self._context.authorize("ListVolumes")
         unknown = {"Size": -1, "RefCount": -1}
-        volumes = [
-            {**volume_object(row), "UsageData": unknown} for row in select(self._tables, Volume, {})
-        ]
+        rows = select(self._context.visible, Volume, {})
+        volumes = [{**volume_object(row), "UsageData": unknown} for row in rows]
         containers = await self._containers({}, include_stopped=True)
         images = image_list(await self._redact_tasks(), {})
         empty: dict[str, Any] = {"LayersSize": 0, "BuildCache": []}

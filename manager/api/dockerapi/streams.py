@@ -178,7 +178,7 @@ class StreamHandlers:
                     return
 
     def _redact(self, changes: Iterable[Change]) -> Iterable[Change]:
-        return map(self._context.redactor.hide_digests, changes)
+        return map(self._context.redactor.apply, changes)
 
 
 def _json_lines(items: Any) -> bytes:

@@ -54,7 +54,7 @@ class VolumeHandlers:
         create = volume_request(request.object(), self._calls.new_id())
         await self._calls.call(f"{CONTROL}CreateVolume", create, files.VolumeView)
         # Read the row back, because the call's response does not have its timestamps yet.
-        row = resolve(self._context.tables, Volume, create.name)
+        row = resolve(self._context.visible, Volume, create.name)
         return json_response(volume_object(row), 201)
 
     async def _remove(self, request: Request, ref: str) -> Response:

@@ -7,6 +7,7 @@ are write-only: the views have no field for them.
 from __future__ import annotations
 
 from skep.domain.base import Pairs, Struct, redacted_repr
+from skep.domain.confidential import Confidential
 from skep.domain.rows.objects import Config, Volume
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
@@ -136,7 +137,7 @@ class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     name: str
     driver: str = ""
-    driver_options: Pairs = ()
+    driver_options: Confidential[Pairs] = ()
     labels: Pairs = ()
 
 

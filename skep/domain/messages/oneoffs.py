@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import Pairs, Struct
+from skep.domain.confidential import Confidential
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.oneoffs import OneOff
 from skep.domain.rows.states import TaskState
@@ -11,12 +12,12 @@ from skep.domain.rows.states import TaskState
 class OneOffSpec(Struct, frozen=True, kw_only=True):
     """The ways in which a run differs from its service. Templates are not expanded."""
 
-    command: tuple[str, ...] = ()
+    command: Confidential[tuple[str, ...]] = ()
     """Replaces the service's command. As with `docker run`, the entrypoint still applies."""
-    entrypoint: tuple[str, ...] = ()
+    entrypoint: Confidential[tuple[str, ...]] = ()
     """Replaces the entrypoint and discards the service's command. `("",)` removes the entrypoint.
     """
-    env: Pairs = ()
+    env: Confidential[Pairs] = ()
     user: str = ""
     working_dir: str = ""
     is_tty: bool = False

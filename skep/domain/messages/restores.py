@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import Struct
+from skep.domain.confidential import Confidential
 from skep.domain.rows.backups import Backup
 
 
@@ -25,7 +26,7 @@ class RestoreBackupRequest(Struct, frozen=True, kw_only=True):
     """The name of a preview of the volume's stack, such as "pr-12"."""
     verify: bool = False
     """Restore into a scratch volume and run `check`, which defaults to `x-backup.verify`."""
-    check: str = ""
+    check: Confidential[str] = ""
     node: str = ""
     """The node that receives the data."""
     ignore_budget: bool = False

@@ -26,6 +26,7 @@ from skep.domain.base import (
     redacted_repr,
     replace,
 )
+from skep.domain.confidential import Confidential
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.autoscale import AutoscaleStatus
@@ -187,7 +188,7 @@ class WriterRecord(Struct, frozen=True, kw_only=True):
     """Whether a service has written to some storage with one replica or with several."""
 
     service_name: str
-    storage: str
+    storage: Confidential[str]
     """A volume name, host path or network export. Empty for the service's anonymous volumes."""
     is_single: bool
 
@@ -744,7 +745,7 @@ class Volume(Object, frozen=True, kw_only=True):
     """Set, with its options, for shared volumes and for volumes created before their first use.
     Services that only name the volume inherit both.
     """
-    driver_options: Pairs = ()
+    driver_options: Confidential[Pairs] = ()
     labels: Pairs = ()
     lost: tuple[LostVolume, ...] = ()
     """The slots that have lost their copy."""

@@ -8,6 +8,7 @@ epoch. A node is *ahead* of the managers if it has acted on a position that is n
 from __future__ import annotations
 
 from skep.domain.base import NodeId, Pairs, Struct, TaskId
+from skep.domain.confidential import Confidential
 
 HELD_TASKS_LIMIT = 500
 """Maximum number of tasks that a node lists when it registers."""
@@ -39,7 +40,7 @@ class HeldTask(Struct, frozen=True, kw_only=True):
     created_at_ns: int = 0
     is_live: bool = False
     image: str = ""
-    release: str = ""
+    release: Confidential[str] = ""
     """See `skep.domain.release_digest`."""
     volumes: Pairs = ()
     """As in `Task.volumes`."""

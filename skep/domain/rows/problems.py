@@ -7,8 +7,10 @@ in `skep.explain.remedies`.
 from __future__ import annotations
 
 import enum
+from typing import Annotated
 
 from skep.domain.base import NodeId, Pairs, Struct
+from skep.domain.confidential import Conceal
 
 
 class Phase(enum.Enum):
@@ -110,7 +112,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     """The reason why a task is waiting or has failed."""
 
     code: ProblemCode = ProblemCode.OTHER
-    details: Pairs = ()
+    details: Annotated[Pairs, Conceal(keys=("program",))] = ()
     data_node_ids: tuple[NodeId, ...] = ()
     """With NO_NODE, the nodes that have the task's node-local data."""
     is_data_lost: bool = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import NodeId, Struct, VolumeId
+from skep.domain.confidential import Confidential
 from skep.domain.rows.backups import SavedDump
 from skep.domain.rows.copies import RetainedCopy
 
@@ -88,7 +89,7 @@ class Restore(Struct, frozen=True, kw_only=True):
     """The node that receives the data. It may change while the restore is queued."""
     requested_node_id: NodeId | None = None
     """The node that the user has selected, if any."""
-    check: str = ""
+    check: Confidential[str] = ""
     """For a verification, the shell command that checks the restored data."""
     ignore_budget: bool = False
     no_retain: bool = False
@@ -103,7 +104,7 @@ class Restore(Struct, frozen=True, kw_only=True):
     """Whether services may have written to the restored data."""
     run_id: str = ""
     """The ID of the current one-off run."""
-    load_command: str = ""
+    load_command: Confidential[str] = ""
     """The shell command that loads the dump in the current run."""
     is_load_started: bool = False
     """Whether part of the dump, or all of the archive, was sent. Neither can be sent again."""

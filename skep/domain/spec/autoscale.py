@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, Struct
+from skep.domain.confidential import Confidential
 
 TOLERANCE = 1.1
 """Load up to this multiple of the target adds no replica, as in Kubernetes' autoscaler."""
@@ -13,9 +14,9 @@ class QueueSpec(Struct, frozen=True, kw_only=True):
 
     target: int = 0
     """The number of queued items per replica. Required."""
-    command: tuple[str, ...] = ()
+    command: Confidential[tuple[str, ...]] = ()
     """The argument vector of a command that prints the length. It runs in one of the tasks."""
-    url: str = ""
+    url: Confidential[str] = ""
     """A URL that returns the length. It is fetched from the network of one of the tasks."""
     field: str = ""
     """If set, the output is JSON, and this dot-separated path selects the length."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import Struct
+from skep.domain.confidential import Confidential
 
 NODES_DESTINATION = "nodes"
 """The built-in default destination, which stores backups on other nodes of the cluster."""
@@ -47,11 +48,11 @@ class BackupSpec(Struct, frozen=True, kw_only=True):
     """Whether the service opts out of the cluster's policy."""
     volumes: tuple[str, ...] = ()
     """Mount targets of the volumes that these settings apply to. Defaults to all writable ones."""
-    dump: str = ""
+    dump: Confidential[str] = ""
     """A command that writes a dump to stdout, which is saved instead of the volume's files."""
-    restore: str = ""
+    restore: Confidential[str] = ""
     """A command that loads a dump from stdin, in a task that started with an empty volume."""
     stop: bool = False
     """Stop the tasks that use the volume while its files are read."""
-    verify: str = ""
+    verify: Confidential[str] = ""
     """The default check for `skep backup verify`."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Pairs, Struct
+from skep.domain.confidential import Confidential
 
 FILE_LOG_DRIVERS = ("json-file", "local")
 """Docker's log drivers that write files on the node, and accept `max-size` and `max-file`."""
@@ -125,4 +126,4 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     pull_policy: PullPolicy = PullPolicy.MISSING
     log_driver: str = ""
     """If empty, the engine's default driver is used."""
-    log_options: Pairs = ()
+    log_options: Confidential[Pairs] = ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import Pairs, Struct
+from skep.domain.confidential import Confidential
 
 
 class Hook(Struct, frozen=True, kw_only=True):
@@ -13,13 +14,13 @@ class Hook(Struct, frozen=True, kw_only=True):
     A pre-start step runs in a separate container, by default once per rollout of its service.
     """
 
-    command: tuple[str, ...] = ()
+    command: Confidential[tuple[str, ...]] = ()
     """The argument vector. For a pre-start step, empty selects the image's default command."""
     user: str = ""
     """Defaults to the task's user."""
     working_dir: str = ""
     """Defaults to the task's working directory."""
-    env: Pairs = ()
+    env: Confidential[Pairs] = ()
     """Added to the task's environment."""
     is_privileged: bool = False
     image: str = ""

@@ -7,8 +7,10 @@ Defaults are Docker Swarm's unless a comment says otherwise.
 from __future__ import annotations
 
 import enum
+from typing import Annotated
 
 from skep.domain.base import SECOND_NS, Pairs, Struct, replace
+from skep.domain.confidential import Conceal, Confidential
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
@@ -16,7 +18,7 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.order import Dependency
-from skep.domain.spec.storage import FileReference, LocalPath, Mount
+from skep.domain.spec.storage import BACKUP_LABEL, FileReference, LocalPath, Mount
 
 NAMESPACE = "default"
 DEFAULT_STOP_SIGNAL = "SIGTERM"
@@ -27,6 +29,8 @@ SCHEDULED_ATTEMPTS = 6
 PROCESS = "process"
 DOCKER = "docker"
 ENGINES = (PROCESS, DOCKER)
+SERVICE_LABELS = Conceal(keys=(BACKUP_LABEL,))
+"""Labels are public, except for the backup hooks, which are commands."""
 
 
 class ServiceMode(enum.Enum):
@@ -184,6 +188,7 @@ class NetworkUse(Struct, frozen=True, kw_only=True):
 
 INHERITED_TIMINGS = ("interval_ns", "timeout_ns", "start_interval_ns", "retries")
 """The possible values of `HealthCheck.unset`. As in Docker, a start period of 0 is always unset."""
+TEST_KINDS = ("NONE", "CMD", "CMD-SHELL", "HTTP", "TCP")
 
 
 class HealthCheck(Struct, frozen=True, kw_only=True):
@@ -193,7 +198,7 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
     starts, regardless of the interval.
     """
 
-    test: tuple[str, ...] = ()
+    test: Annotated[tuple[str, ...], Conceal(keywords=TEST_KINDS)] = ()
     """("CMD", executable, arguments...) or ("CMD-SHELL", command). ("NONE",) disables the check,
     and an empty test uses the image's. ("HTTP", URL) and ("TCP", port) are built-in probes.
     """
@@ -321,11 +326,11 @@ class RunSpec(Struct, frozen=True, kw_only=True):
 
     image: str = ""
     """Informational only with the "process" engine."""
-    command: tuple[str, ...] = ()
+    command: Confidential[tuple[str, ...]] = ()
     """The start of the argument vector. In a container, it defaults to the image's entrypoint."""
-    args: tuple[str, ...] = ()
+    args: Confidential[tuple[str, ...]] = ()
     """The rest of the argument vector. In a container, it defaults to the image's command."""
-    env: Pairs = ()
+    env: Confidential[Pairs] = ()
     working_dir: str = ""
     user: str = ""
     stop_signal: str = ""
@@ -418,7 +423,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
 
     name: str
     task: TaskSpec
-    labels: Pairs = ()
+    labels: Annotated[Pairs, SERVICE_LABELS] = ()
     mode: ServiceMode = ServiceMode.REPLICATED
     replicas: int = 1
     """Number of tasks in the replicated modes. For a job, the number that must complete."""

@@ -6,6 +6,7 @@ import enum
 from collections.abc import Iterable
 
 from skep.domain.base import Pairs, Struct, redacted_repr, replace
+from skep.domain.confidential import Confidential
 
 SHARED = "shared"
 """The driver for shared volumes, which are accessible from all nodes."""
@@ -57,7 +58,7 @@ class Mount(Struct, frozen=True, kw_only=True):
     subpath: str = ""
     driver: str = ""
     """The driver used to create the volume."""
-    driver_options: Pairs = ()
+    driver_options: Confidential[Pairs] = ()
     """The options used to create the volume. For tmpfs, Linux mount options such as exec or uid."""
     labels: Pairs = ()
     """The labels used to create the volume."""
@@ -135,7 +136,7 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """As in `ProjectMount`."""
     state: LocalPathState
     is_file: bool = False
-    digest: bytes = b""
+    digest: Confidential[bytes] = b""
     """Identifies the content (see `skep.domain.bundles`). Managers never store it in a spec."""
     expanded_bytes: int = 0
     """The space that the content takes on a node. It counts only in a plan, before the upload."""
@@ -143,9 +144,9 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """Why the content cannot be shipped. This is an error only if the content is needed."""
     parts: tuple[str, ...] = ()
     """The names of the secrets to which the client has uploaded the bundle."""
-    bundle: bytes = b""
+    bundle: Confidential[bytes] = b""
     """The content. Clients remove it from requests, and upload it only if a plan asks for it."""
-    identity: str = ""
+    identity: Confidential[str] = ""
     """Set for a path with content, so that a node that has the same file can use it in place. See
     `skep.runtime.fileidentity`.
     """
@@ -163,10 +164,10 @@ def content_of(mounts: Iterable[Mount]) -> tuple[FileReference, ...]:
 
 
 class ConfigSpec(Struct, frozen=True, kw_only=True):
-    """A config: immutable data that all users may read."""
+    """A config: immutable data that users who can change its stack may read."""
 
     name: str
-    data: bytes = b""
+    data: Confidential[bytes] = b""
     labels: Pairs = ()
     is_template: bool = False
     """Whether the data is a template that is expanded for each task."""
@@ -176,7 +177,7 @@ class SecretSpec(Struct, frozen=True, kw_only=True):
     """A secret: immutable data that the API never returns."""
 
     name: str
-    data: bytes = b""
+    data: Confidential[bytes] = b""
     labels: Pairs = ()
     is_template: bool = False
     """Whether the data is a template that is expanded for each task."""

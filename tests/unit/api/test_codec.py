@@ -105,7 +105,11 @@ def test_last_value_of_duplicate_key_wins() -> None:
 
 @pytest.mark.parametrize("kind", all_structs(), ids=lambda kind: kind.__name__)
 def test_pairs_are_sorted_in_every_type(kind: type[Struct]) -> None:
-    names = [field.name for field in msgspec.structs.fields(kind) if field.type == Pairs]
+    names = [
+        field.name
+        for field in msgspec.structs.fields(kind)
+        if base.unwrap_type(field.type) == Pairs
+    ]
     unsorted = {name: (("b", "1"), ("a", "2"), ("b", "3")) for name in names}
     value = base.replace(minimal_instance(kind), **unsorted)
     assert {getattr(value, name) for name in names} <= {(("a", "2"), ("b", "3"))}

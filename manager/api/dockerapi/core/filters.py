@@ -16,6 +16,7 @@ from skep.domain.base import ID_SHOWN, matches_id
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import SERVICE_LABELS
 from skep.errors import CallError, Code, Rejected
 from skep.manager.api.dockerapi.core.facts import Facts
 from skep.manager.api.dockerapi.core.networks import scope_of, stack_of
@@ -255,7 +256,8 @@ def _by_name_pattern(_: View, row: Any, values: tuple[str, ...]) -> bool:
 
 
 def _service_labels(view: View, service: Service) -> dict[str, str]:
-    return with_stack_label(service.spec.labels, stack_name(view, service))
+    # A filter must not confirm a guess of a confidential label's value.
+    return with_stack_label(SERVICE_LABELS.apply(service.spec.labels), stack_name(view, service))
 
 
 def _by_service_label(view: View, row: Service, values: tuple[str, ...]) -> bool:

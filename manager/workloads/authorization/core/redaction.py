@@ -1,28 +1,31 @@
-"""Redacts information about other stacks from responses to limited users.
+"""Removes from a response what its caller may not read.
+
+The caller's `Access` to each row depends only on who owns the row, and the schema says what each
+level hides. A new response is therefore redacted without any code here. Redaction never depends on
+a hidden value, so a response cannot confirm a guess.
 
 A task's error can quote the output of a health check, hook or process, and the status messages of
 services, jobs and stacks repeat it. These messages therefore require the same permission as logs.
-They are replaced entirely, because quoted output is not delimited.
-
 An image's digests grant access to it in an engine's layer cache, so they are stripped from all text
-that the caller does not own. Redaction depends only on row ownership, never on which digests exist.
-A response therefore cannot confirm a guessed digest, and callers can write their own specs back
-unchanged.
+that the caller does not own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import enum
+from collections.abc import Callable, Hashable, Iterable
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from skep.domain.base import SECOND_NS, Struct, replace
+from skep.domain.confidential import conceal, find_fields, list_structs
 from skep.domain.digest import mentions_digest, strip_digests
-from skep.domain.identity import Caller
+from skep.domain.identity import Caller, Role
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.files import SecretView
 from skep.domain.messages.history import Annotation
+from skep.domain.messages.planning import PlannedService
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.problems import Problem
@@ -30,6 +33,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import PartialRollback
 from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
+from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.authorization.core.ownership import Owners
 
@@ -38,126 +42,154 @@ R = TypeVar("R", bound=Object)
 
 HIDDEN = "details are visible only to users of this stack"
 _MAY_HOLD_TEXT = (str, tuple, Struct)
-# Status messages that never include task output.
+# The types for which `Redactor.get_access` finds an owner. Others inherit the access.
+_OWNED = (Object, ServiceView, SecretView, Annotation, PlannedService)
+
+
+class Access(enum.IntEnum):
+    """How much of an object a caller may read. Each level includes the levels before it."""
+
+    PUBLIC = 0
+    """Names, labels, settings and states."""
+    LOGS = 1
+    """Also text from tasks, and image digests. Viewers of the stack have this level."""
+    FULL = 2
+    """Also confidential values. It requires the permission to change the stack."""
+
+
+def redact(value: M, access: Access) -> M:
+    """Return an object without what a level of access hides. This may be the original object."""
+    if access is Access.FULL:
+        return value
+    value = conceal(value)
+    return value if access is Access.LOGS else cast("M", _strip(_hide_output(value)))
+
+
+class RowCache:
+    """The redacted forms of the current rows that contain specs, shared by all callers.
+
+    Lists would otherwise copy every spec for every call. Subscribe `on_commit` to `KINDS`.
+    """
+
+    KINDS = (Service, Revision, Stack, StackRevision)
+
+    def __init__(self) -> None:
+        self._entries: dict[tuple[type[Object], str, Access], tuple[Object, Any]] = {}
+
+    def on_commit(self, changes: list[Change]) -> None:
+        """Drop the rows that have changed. An empty list means that all rows were replaced."""
+        if not changes:
+            self._entries.clear()
+        for change in changes if self._entries else ():
+            for access in (Access.PUBLIC, Access.LOGS):
+                self._entries.pop((type(change.row), change.row.id, access), None)
+
+    def redact(self, view: View, row: R, access: Access) -> R:
+        """Like `redact`, but return the same object for as long as `view` has the row."""
+        kind = type(row)
+        if kind not in self.KINDS or access is Access.FULL:
+            return redact(row, access)
+        entry = self._entries.get((kind, row.id, access))
+        if entry is None or entry[0] is not row:
+            entry = row, redact(row, access)
+            if view.get(kind, row.id) is row:
+                self._entries[kind, row.id, access] = entry
+        return cast("R", entry[1])
 
 
 class Redactor:
     """Redacts the messages of a single response for one caller, based on the state in `view`."""
 
-    def __init__(self, view: View, caller: Caller | None) -> None:
+    def __init__(self, view: View, caller: Caller | None, cache: RowCache | None = None) -> None:
         self._view = view
+        self._cache = cache or RowCache()
         self._owners = Owners(view)
-        self._is_covered: dict[str, bool] = {}
+        self._by_stack: dict[str | None, Access] = {}
         self._user: User | None = None
-        self.scope: tuple[str, ...] | None = None
-        """The caller's stack patterns, or None if nothing is hidden. Callers with equal scopes see
-        the same data.
-        """
+        # The access to the caller's stacks, and to what belongs to no stack.
+        self._granted = self._default = Access.FULL
+        self.scope: Hashable = None
+        """None if nothing is hidden. Callers with equal scopes see the same data."""
         if caller is not None and caller.identity.role.is_limited:
             self._user = view.get(User, caller.identity.name)
-            self.scope = () if self._user is None else self._user.stacks or None
+            if caller.identity.role is not Role.DEPLOYER:
+                self._granted = Access.LOGS
+            stacks = None if self._user is None else self._user.stacks
+            self._default = self._granted if stacks == () else Access.PUBLIC
+            self.scope = None if self._default is Access.FULL else (self._granted, stacks)
 
-    def apply(self, message: M) -> M:
-        """Return a row or response redacted for the caller. This may be the original object."""
-        return self.hide_digests(self.hide_errors(message))
+    def apply(self, message: M, *, is_authorized: bool = False) -> M:
+        """Return a row or response redacted for the caller. This may be the original object.
 
-    def hide_errors(self, message: M) -> M:
-        """Redact only errors and status messages."""
+        Args:
+            message: The row or response.
+            is_authorized: Whether this is the response to a write, whose targets belong to the
+                caller. Outside of rows, only confidential values are then removed.
+        """
         if self.scope is None:
             return message
-        redacted: M = self._redact(message)
-        return redacted
+        return self._redact(message, Access.LOGS if is_authorized else self._default)
 
-    def hide_digests(self, message: M) -> M:
-        """Redact only image digests."""
-        return message if self.scope is None else cast("M", self._strip(message))
-
-    def may_see_digests(self, value: Struct) -> bool:
-        """Return whether the caller may see the digests in a row or in a view of a row."""
-        if self.scope is None:
-            return True
+    def get_access(self, value: Struct) -> Access:
+        """Return the caller's access to a row or to a view of a row."""
+        if self._default is self._granted:
+            return self._granted
         match value:
             case Image() if not self._owners.stack_of(value):
-                return True  # Everyone may run images that belong to no stack.
-            case ServiceView():
-                return self._is_own(value.service)
+                return Access.LOGS  # Everyone may run images that belong to no stack.
             case Revision():
-                service = self._view.get(Service, value.service_id)
-                return service is not None and self._is_own(service)
-            case Annotation():
-                return self._is_own_mark(value)
-            case SecretView():
-                return self._user is not None and self._user.covers(value.stack)
-        return isinstance(value, Object) and self._is_own(value)
-
-    def _strip(self, value: Any) -> Any:
-        if isinstance(value, str):
-            return strip_digests(value)
-        if not isinstance(value, tuple | Struct):
-            return value
-        if not mentions_digest(msgspec.msgpack.encode(value)):
-            return value
-        if isinstance(value, tuple):
-            return tuple(
-                [strip_digests(item) if type(item) is str else self._strip(item) for item in value]
-            )
-        if self.may_see_digests(value):
-            return value
-        fields = {
-            name: self._strip(field)
-            for name in value.__struct_fields__
-            if (field := getattr(value, name)) and isinstance(field, _MAY_HOLD_TEXT)
-        }
-        return replace(value, **fields)
-
-    def _redact(self, message: Any) -> Any:
-        match message:
+                return self._get_row_access(self._view.get(Service, value.service_id))
+            case StackRevision():
+                return self._get_row_access(self._view.get(Stack, value.stack_id))
             case Object():
-                hide = _HIDE.get(type(message))
-                if hide is None or self._is_own(message):
-                    return message
-                hidden = hide(message)
-                return message if hidden == message else hidden
-            case ServiceView() if message.problems and not self._is_own(message.service):
-                # Problems are grouped by text, so even their number would leak information.
-                message = replace(message, problems=(Problem(text=HIDDEN),))
-            case Annotation() if message.service and not self._is_own_mark(message):
-                return replace(message, text=message.kind, revision=0)
-        changes: dict[str, Any] = {}
-        for name in message.__struct_fields__:
-            value = getattr(message, name)
-            if isinstance(value, Struct):
-                changes[name] = self._redact(value)
-            elif isinstance(value, tuple) and value and isinstance(value[0], Struct):
-                changes[name] = tuple(map(self._redact, value))
-        return replace(message, **changes) if changes else message
+                return self._get_row_access(value)
+            case ServiceView():
+                return self._get_row_access(value.service)
+            case SecretView():
+                return self._get_stack_access(value.stack)
+            case Annotation():
+                # An annotation outlives its service, and another stack may have reused the name.
+                service = self._view.named(Service, value.service)
+                is_older = service is not None and value.at_s < service.created_at_ns // SECOND_NS
+                return self._get_row_access(None if is_older else service)
+            case PlannedService():
+                # The plan for a new service repeats the caller's request.
+                service = self._view.named(Service, value.name)
+                is_new = service is None and value.old is None
+                return self._granted if is_new else self._get_row_access(service)
+        return self._default
 
-    def _is_own(self, row: Object) -> bool:
-        owner = self._view.get(Stack, row.stack_id) if isinstance(row, StackRevision) else row
-        stack = None if owner is None else self._owners.stack_of(owner)
-        if stack is None or self._user is None:
-            return False
-        if stack not in self._is_covered:
-            self._is_covered[stack] = self._user.covers(stack)
-        return self._is_covered[stack]
+    def _get_row_access(self, row: Object | None) -> Access:
+        return self._get_stack_access(None if row is None else self._owners.stack_of(row))
 
-    def _is_own_mark(self, mark: Annotation) -> bool:
-        """Return whether the caller owns the service that an annotation refers to.
+    def _get_stack_access(self, stack: str | None) -> Access:
+        if stack not in self._by_stack:
+            is_covered = stack is not None and self._user is not None and self._user.covers(stack)
+            self._by_stack[stack] = self._granted if is_covered else Access.PUBLIC
+        return self._by_stack[stack]
 
-        An annotation outlives its service, and another stack may have reused the name.
-        """
-        service = self._view.named(Service, mark.service)
-        if service is None or mark.at_s < service.created_at_ns // SECOND_NS:
-            return False
-        return self._is_own(service)
+    def _redact(self, value: M, inherited: Access) -> M:
+        access = self.get_access(value) if isinstance(value, _OWNED) else inherited
+        if isinstance(value, Object):
+            return cast("M", self._cache.redact(self._view, value, access))
+        nested: dict[str, Any] = {}
+        for name in find_fields(type(value), _is_owned):
+            part = getattr(value, name)
+            if isinstance(part, Struct):
+                nested[name] = self._redact(part, access)
+            elif part:
+                nested[name] = tuple([self._redact(item, access) for item in part])
+        if not nested:
+            return redact(value, access)
+        return replace(redact(replace(value, **dict.fromkeys(nested)), access), **nested)
 
 
 class RedactedView:
     """A `View` that returns redacted rows, for code that searches or derives values from specs."""
 
-    def __init__(self, view: View, redactor: Redactor) -> None:
+    def __init__(self, view: View, redact_row: Callable[[Any], Any]) -> None:
         self._view = view
-        self._redactor = redactor
+        self._redact_row = redact_row
         # The tasks of a service share its rows.
         self._rows: dict[int, tuple[Object, Any]] = {}
 
@@ -166,7 +198,7 @@ class RedactedView:
         return None if row is None else self._redact(row)
 
     def all(self, kind: type[R]) -> Iterable[R]:
-        return [self._redact(row) for row in self._view.all(kind)]
+        return (self._redact(row) for row in list(self._view.all(kind)))
 
     def count(self, kind: type[Object]) -> int:
         return self._view.count(kind)
@@ -187,8 +219,40 @@ class RedactedView:
 
     def _redact(self, row: R) -> R:
         if id(row) not in self._rows:
-            self._rows[id(row)] = row, self._redactor.apply(row)
+            self._rows[id(row)] = row, self._redact_row(row)
         return cast("R", self._rows[id(row)][1])
+
+
+def _is_owned(annotation: Any) -> bool:
+    return any(issubclass(kind, _OWNED) for kind in list_structs(annotation))
+
+
+def _strip(value: Any) -> Any:
+    """Remove the image digests from all text in a value."""
+    if isinstance(value, str):
+        return strip_digests(value)
+    if not isinstance(value, tuple | Struct) or not mentions_digest(msgspec.msgpack.encode(value)):
+        return value
+    if isinstance(value, tuple):
+        return tuple([_strip(item) for item in value])
+    fields = {
+        name: _strip(field)
+        for name in value.__struct_fields__
+        if (field := getattr(value, name)) and isinstance(field, _MAY_HOLD_TEXT)
+    }
+    return replace(value, **fields)
+
+
+def _hide_output(value: Any) -> Any:
+    """Remove the text that may quote a task. Rows that `value` contained are already detached."""
+    match value:
+        case ServiceView() if value.problems:
+            # Problems are grouped by text, so even their number would leak information.
+            return replace(value, problems=(Problem(text=HIDDEN),))
+        case Annotation() if value.service:
+            return replace(value, text=value.kind, revision=0)
+    hide = _HIDE.get(type(value))
+    return value if hide is None else hide(value)
 
 
 def _hide_text(text: str) -> str:

@@ -15,6 +15,7 @@ from skep.manager.api.dockerapi.core.objects import Converter, converters
 from skep.manager.api.dockerapi.documents import BATCH_SIZE, ObjectCache
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.manager.workloads.authorization.core.redaction import RowCache
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service
@@ -48,7 +49,7 @@ def test_object_is_reencoded_when_a_dependency_changes() -> None:
             return {"ID": row.id, "Spec": msgspec.Raw(b"{}"), "Nodes": nodes}
 
         converter = Converter(object_of, lambda view, row: (row.version, len(list(view.all(Node)))))
-        cache = ObjectCache(env, store, Service, converter)
+        cache = ObjectCache(env, store, Service, converter, RowCache())
         await write(store, service("s1", "a"), service("s2", "b"))
         rows = list(store.tables.all(Service))
         first = {"ID": "s1", "Nodes": [], "Spec": {}}
@@ -69,7 +70,7 @@ def test_cached_node_reflects_leader_change() -> None:
     async def body(env: Env, store: Store) -> None:
         leader = "n1"
         converter = converters(lambda: Facts(node_id="n1", leader_id=leader))[Node]
-        cache = ObjectCache(env, store, Node, converter)
+        cache = ObjectCache(env, store, Node, converter, RowCache())
         await write(store, node("n1", control_address="10.0.0.1:1"))
         [row] = store.tables.all(Node)
         assert b'"Leader":true' in cache.encode(row)
@@ -81,7 +82,9 @@ def test_cached_node_reflects_leader_change() -> None:
 
 def test_encoding_long_list_yields_to_event_loop() -> None:
     async def body(env: Env, store: Store) -> None:
-        cache = ObjectCache(env, store, Service, converters(lambda: Facts(node_id="n1"))[Service])
+        cache = ObjectCache(
+            env, store, Service, converters(lambda: Facts(node_id="n1"))[Service], RowCache()
+        )
         await write(
             store, *(service(f"s{number}", f"w{number}") for number in range(3 * BATCH_SIZE))
         )

@@ -28,7 +28,7 @@ from skep.errors import CallError, Code
 from skep.manager.workloads.authorization.core import permissions, targets, writes
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
 from skep.manager.workloads.authorization.core.previews.offers import check_offers
-from skep.manager.workloads.authorization.core.redaction import Redactor
+from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.manager.build import task
 from tests.unit.manager.states import (
@@ -223,13 +223,13 @@ def test_preview_may_use_only_the_images_of_the_stack_that_offers_them(
 @pytest.mark.parametrize(("stack", "is_visible"), [("shop", True), ("bank", False)])
 def test_digests_in_a_secret_are_visible_only_to_its_stack(stack: str, is_visible: bool) -> None:
     secret = SecretView(id="s", name="key", stack=stack)
-    assert Redactor(begin(ANNA), CALLER).may_see_digests(secret) is is_visible
+    assert (Redactor(begin(ANNA), CALLER).get_access(secret) is Access.FULL) is is_visible
 
 
 def test_removed_user_sees_no_digests() -> None:
     redactor = Redactor(begin(SHOP), CALLER)
-    assert not redactor.may_see_digests(SHOP)
-    assert not redactor.may_see_digests(SecretView(id="s", name="key", stack="shop"))
+    assert redactor.get_access(SHOP) is Access.PUBLIC
+    assert redactor.get_access(SecretView(id="s", name="key", stack="shop")) is Access.PUBLIC
 
 
 @pytest.mark.parametrize(
