@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from skep.domain.identity import Caller, current_caller
-from skep.domain.principal import Principal
+from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.errors import CallError, Code
 
 # One eighth of the slots is reserved for callers without limits.
@@ -29,7 +29,7 @@ MAX_WAIT_S = 4.0
 
 def account_of(principal: Principal) -> str:
     """Return the account that is charged for a principal's work, or "" if it has no limits."""
-    return "" if principal.is_admin else principal.user or "(unknown)"
+    return "" if principal.is_admin else principal.user or UNKNOWN_PRINCIPAL.user
 
 
 def current_account() -> str:

@@ -23,7 +23,7 @@ MIN_CHECK_INTERVAL_NS = SECOND_NS // 10
 # ------------------------------------------------------------------------------------- nodes
 
 COMMANDS_PER_S = 20
-"""Check commands and queue reads per account. Further ones wait."""
+"""Check commands per account. Queue reads have a separate limit of the same size."""
 BUILTIN_PROBE_COST = 0.2
 """What an HTTP or TCP probe counts as, since it starts no process."""
 STARTS_PER_S = 20

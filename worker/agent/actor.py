@@ -50,6 +50,7 @@ from skep.worker.core.events import (
 from skep.worker.core.session import AgentStarted
 from skep.worker.core.state import AgentState
 from skep.worker.core.task import TaskMachine
+from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
@@ -191,6 +192,7 @@ class AgentActor(Actor[AgentMessage]):
         self._saving: asyncio.Task[None] | None = None
         self._last_save_error = ""
         self._calls: dict[TaskId, EngineCalls] = {}
+        self._time = AgentTime(env)
         self._timers: dict[Hashable, Timer] = {}
         self._is_stopped = False
 
@@ -312,6 +314,7 @@ class AgentActor(Actor[AgentMessage]):
                 self._facts,
                 self._report,
                 self._parts.copies,
+                self._time,
                 runtime.check_volumes,
             )
         return self._calls[task_id]

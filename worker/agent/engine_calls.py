@@ -34,6 +34,7 @@ from skep.worker.core.final_status import ERROR_LIMIT
 from skep.worker.core.health import builtin_equivalent
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
 from skep.worker.core.stopping import has_deployer_hooks, policy_of
+from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.core.causes import cause_of
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
@@ -61,6 +62,7 @@ class EngineCalls:
     facts: NodeFacts
     report: Report
     copies: CopyTracker
+    time: AgentTime
     check_volumes: CheckVolumes | None = None
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
@@ -102,6 +104,7 @@ class EngineCalls:
         if cancelled:
             await asyncio.wait(cancelled)
         task_id, call = effect.assignment.task.id, effect.call
+        self.time.meter_output(effect.assignment.principal)
         event: TaskEvent
         try:
             event = CallSucceeded(task_id, call, await self._call(effect))
@@ -157,6 +160,7 @@ class EngineCalls:
     async def _probe(self, engine: Engine, effect: StartCall) -> str | Healthy | None:
         task_id, check = effect.assignment.task.id, effect.health
         assert check is not None, task_id
+        await self.time.wait_to_check(effect.assignment.principal, check)
         if effect.call is Call.PROBE and (probe := builtin_equivalent(check, effect.assignment)):
             # An agent that is not root cannot inspect a container's sockets, and runs the command.
             with contextlib.suppress(Retryable):
@@ -165,6 +169,7 @@ class EngineCalls:
 
     async def _prepare(self, engine: Engine, effect: StartCall) -> Prepared | None:
         assignment = effect.assignment
+        await self.time.wait_to_start(assignment.principal)
         await self.copies.before_prepare(assignment)
         if effect.is_repeated:
             await engine.remove(assignment.task.id, *effect.retained_volumes)

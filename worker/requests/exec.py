@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, ExitStack
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, TaskId
+from skep.domain.fairness import ConcurrencyLimiter, account_of
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
@@ -30,11 +31,13 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.domain.messages.peers import StoreJob
+from skep.domain.node_limits import JOB_SLOTS
 from skep.domain.principal import Principal
-from skep.errors import Fatal, PortClosed, Rejected, Retryable
+from skep.errors import CallError, Fatal, PortClosed, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
+from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.requests.attachments import Attachment, Attachments
 from skep.worker.requests.running import (
@@ -116,7 +119,11 @@ class ExecRunner:
         self._engines = engines
         self._handlers = handlers
         self._channels = ChannelPool(env)
-        self.running = RunningRequests(env, "exec")
+        self._job_slots = ConcurrencyLimiter("job slots of the node", JOB_SLOTS)
+        self._queue_slots = ConcurrencyLimiter("queue reads of the node", JOB_SLOTS)
+        self._time = AgentTime(env)
+        # A request that gets no slot still needs a stream to report that.
+        self.running = RunningRequests(env, "exec", 4 * JOB_SLOTS)
         self.attachments = Attachments(env)
 
     def start(self, address: str, request: ExecStreamRequest) -> None:
@@ -145,35 +152,43 @@ class ExecRunner:
             # The leader closes the stream if its client has already disconnected.
             if await stream.receive() is None:
                 return
-            if request.push is not None and self._handlers.images is not None:
-                await _receive_images(stream, request.push, self._handlers.images)
-                return
-            try:
-                execution = await self._start(request)
-            except (Rejected, Retryable, Fatal, OSError) as error:
-                problem = ExecOutput(
-                    problem=str(error) or type(error).__name__,
-                    is_port_closed=isinstance(error, PortClosed),
-                )
-                await stream.send(codec.encode(ExecWorkerMessage(output=problem)))
-                # Input may be in flight. Keep the stream open until the leader has read the error.
-                while await stream.receive() is not None:
-                    pass
-                return
-            if isinstance(execution, Attachment):
-                assert request.job is not None
-                await execution.serve(stream, request.job.position)
-                return
-            try:
-                await self._connect(stream, execution)
-            finally:
-                await execution.close()
+            slots = self._job_slots if request.queue is None else self._queue_slots
+            with ExitStack() as held:
+                try:
+                    held.enter_context(slots.acquire_for(account_of(request.principal)))
+                except CallError as error:
+                    await _report_problem(stream, ExecOutput(problem=error.message))
+                else:
+                    await self._run(stream, request)
+
+    async def _run(self, stream: Stream, request: ExecStreamRequest) -> None:
+        if request.push is not None and self._handlers.images is not None:
+            await _receive_images(stream, request.push, self._handlers.images)
+            return
+        try:
+            execution = await self._start(request)
+        except (Rejected, Retryable, Fatal, OSError) as error:
+            problem = ExecOutput(
+                problem=str(error) or type(error).__name__,
+                is_port_closed=isinstance(error, PortClosed),
+            )
+            await _report_problem(stream, problem)
+            return
+        if isinstance(execution, Attachment):
+            assert request.job is not None
+            await execution.serve(stream, request.job.position)
+            return
+        try:
+            await self._connect(stream, execution)
+        finally:
+            await execution.close()
 
     async def _start(self, request: ExecStreamRequest) -> Execution | Attachment:
         principal, task_id = request.principal, _find_entered_task(request)
         if task_id and not principal.is_admin and self._handlers.check_volumes is not None:
             await self._handlers.check_volumes(task_id)
         if request.queue is not None:
+            await self._time.wait_to_check(principal, None)
             length = await _require(self._handlers.queues, "queue metrics")(request.queue)
             return GeneratorExecution(lambda _: _report_length(length))
         if request.package is not None:
@@ -240,6 +255,13 @@ def _find_entered_task(request: ExecStreamRequest) -> TaskId | None:
         return None if request.job.action in _OUTSIDE_ACTIONS else TaskId(request.job.task)
     job = request.queue or request.backup
     return request.task_id if job is None else job.task_id
+
+
+async def _report_problem(stream: Stream, problem: ExecOutput) -> None:
+    await stream.send(codec.encode(ExecWorkerMessage(output=problem)))
+    # Input may be in flight. Keep the stream open until the leader has read the error.
+    while await stream.receive() is not None:
+        pass
 
 
 async def _report_length(length: int) -> Outputs:

@@ -26,7 +26,8 @@ class RunningRequests:
     All methods are non-blocking.
     """
 
-    def __init__(self, env: Env, kind: str) -> None:
+    def __init__(self, env: Env, kind: str, limit: int = REQUESTS_LIMIT) -> None:
+        self._limit = limit
         self._env = env
         self._kind = kind
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -39,7 +40,7 @@ class RunningRequests:
 
         In those cases the request is dropped, and the leader times out waiting for its stream.
         """
-        if id_ in self._tasks or len(self._tasks) >= REQUESTS_LIMIT:
+        if id_ in self._tasks or len(self._tasks) >= self._limit:
             log.warning("%s=%s of=%d rejected", self._kind, id_, len(self._tasks))
             return
         task = self._env.spawn(f"{self._kind}/{id_}", self._serve(id_, serve))

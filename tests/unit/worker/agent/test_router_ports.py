@@ -12,6 +12,7 @@ from skep.netproxy.relay.adapters.reserved_ports import PORT_KEPT
 from skep.runtime.env import Env, Service
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallFailed, CallSucceeded, StartCall, TaskEvent
+from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import NodeFacts
 from tests.support.simulated import in_simulation
@@ -42,7 +43,13 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
         engine = FakeEngine(machine, env)
         await engine.prepare(ROUTER, FACTS)
         calls = EngineCalls(
-            env, {PROCESS: engine}, TaskNetwork(env, ADDRESS), FACTS, report, no_copies(env)
+            env,
+            {PROCESS: engine},
+            TaskNetwork(env, ADDRESS),
+            FACTS,
+            report,
+            no_copies(env),
+            AgentTime(env),
         )
         for count in (1, 2):
             calls.start(StartCall(Call.START, ROUTER))

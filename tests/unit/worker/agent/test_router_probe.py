@@ -11,6 +11,7 @@ from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallSucceeded, StartCall, TaskEvent
+from skep.worker.engine.adapters.pacing import AgentTime
 from tests.support.simulated import in_simulation
 from tests.unit.worker.agent.test_router_ports import FACTS, ROUTER
 from tests.unit.worker.fakes import FakeEngine, FakeMachine, no_copies
@@ -60,7 +61,13 @@ def test_command_runs_only_if_the_probe_cannot(can_probe: bool) -> None:
         tests.clear()
         events.clear()
         calls = EngineCalls(
-            env, {PROCESS: Engine(FakeMachine(), env)}, None, FACTS, report, no_copies(env)
+            env,
+            {PROCESS: Engine(FakeMachine(), env)},
+            None,
+            FACTS,
+            report,
+            no_copies(env),
+            AgentTime(env),
         )
         calls.start(StartCall(Call.PROBE, ROUTER, health=CHECK))
         while not events:

@@ -482,6 +482,9 @@ class DockerEngine:
     async def _undo_prepare(self, task_id: TaskId) -> None:
         await self._tasks.release(task_id)
         if self._tasks.find(task_id) is None:
+            # A canceled creation continues, and may write project files after their charge is gone.
+            await self._preparer.wait_for_creation(task_id)
+            await self._work.in_thread(self._files.remove_secrets, task_id)
             with contextlib.suppress(Retryable):
                 await self._preparer.release(task_id)
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
+from skep.worker.engine.docker.adapters.file_ledger import FileLedger
 from skep.worker.engine.docker.core.mounts import FileMount, TaskFile, parse_owner
 from skep.worker.engine.docker.core.records import (
     RECORD_FILE,
@@ -67,6 +68,7 @@ class ContainerFiles:
 
     def __init__(self, paths: ContainerPaths) -> None:
         self._paths = paths
+        self._ledger = FileLedger(paths.directory)
 
     def read_records(self) -> list[ContainerRecord]:
         """Return all readable container records, and quarantine unreadable ones.
@@ -106,15 +108,20 @@ class ContainerFiles:
         except OSError as error:
             raise Retryable(f"failed to write container record: {error}") from error
 
-    def write_files(self, task_id: str, files: Iterable[TaskFile]) -> tuple[FileMount, ...]:
+    def write_files(
+        self, task_id: str, files: Iterable[TaskFile], account: str, size_bytes: int
+    ) -> tuple[FileMount, ...]:
         """Write a task's configs and secrets, and return their mounts.
 
+        `account` is first charged `size_bytes`, which includes the task's project files.
+
         Raises:
-            Rejected: No tmpfs is available for the secrets.
+            Rejected: The account has used its share, or no tmpfs is available for the secrets.
             Retryable: A disk error occurred.
         """
         try:
             self.remove_files(task_id)
+            self._ledger.charge(task_id, account, size_bytes)
             return tuple(self._write(task_id, number, file) for number, file in enumerate(files))
         except OSError as error:
             raise Retryable(f"failed to write configs or secrets: {error}") from error
@@ -152,6 +159,7 @@ class ContainerFiles:
             ctypes.CDLL(None).umount2(os.fsencode(project), _MNT_DETACH)
         shutil.rmtree(self._paths.secrets / task_id, ignore_errors=True)
         shutil.rmtree(self._paths.directory / task_id / _PROJECT, ignore_errors=True)
+        self._ledger.release(task_id)
 
     def remove_files(self, task_id: str) -> None:
         """Remove a task's configs and secrets."""

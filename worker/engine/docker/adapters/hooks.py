@@ -20,6 +20,7 @@ from skep.domain.spec.service import RunSpec
 from skep.errors import Rejected, Retryable
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
+from skep.worker.engine.adapters.pacing import charge_output
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.adapters import execution, probe
@@ -174,6 +175,8 @@ class HookRunner:
                         output.extend(chunk.data)
                         del output[:-OUTPUT_BYTES]
                         await hook_log.append(bounded.feed(chunk.data))
+                        if pause_s := charge_output(len(chunk.data)):
+                            await self._env.clock.sleep(pause_s)
                 await hook_log.append(bounded.finish())
         finally:
             with contextlib.suppress(*execution.STREAM_ERRORS):

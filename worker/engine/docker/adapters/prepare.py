@@ -15,8 +15,10 @@ from typing import Any
 
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
+from skep.domain.fairness import account_of
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
+from skep.domain.node_limits import file_cost_bytes
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.problems import ProblemCode
@@ -24,7 +26,7 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook, per_replica
 from skep.domain.spec.imagename import parse_image, select_credentials
 from skep.domain.spec.service import RunSpec
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.storage import Mount, MountKind, content_of
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import TaskRejected, build_cause
@@ -59,12 +61,14 @@ from skep.worker.engine.docker.core.errors import (
 from skep.worker.engine.docker.core.hooks import step_body
 from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
 from skep.worker.engine.docker.core.mounts import (
+    FileMount,
     TaskFile,
     expand_templates,
     has_mount_in_volume,
     to_engine_volume,
 )
 from skep.worker.engine.docker.core.paths import ApiPath
+from skep.worker.engine.docker.core.project import measure_copies
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
 from skep.worker.engine.docker.core.unsupported import reject_unsupported
 from skep.worker.engine.network import KERNEL, ImageNeeds
@@ -85,6 +89,7 @@ class Preparer:
     preflight: PreflightChecker
     populator: Populator
     _creating: dict[TaskId, asyncio.Task[ContainerRecord]] = field(default_factory=dict)
+    _unpacking: dict[str, asyncio.Lock] = field(default_factory=dict)
 
     async def attach(self, assignment: Assignment) -> AttachResponse:
         """Attach a task to Skep's networks, unless it sets `network_mode`.
@@ -141,7 +146,7 @@ class Preparer:
         run = replace(run, mounts=with_volumes(tuple(mounted), retained))
         task_id = assignment.task.id
         await self.wait_for_creation(task_id)
-        mounts = await self.work.in_thread(self.files.write_files, task_id, files)
+        mounts = await self._write_files(assignment, run, files, image)
         if attached.namespace and not run.container.dns_options:
             defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
             run = replace(run, container=replace(run.container, dns_options=defaults.options))
@@ -154,6 +159,16 @@ class Preparer:
         self._creating[task_id] = creating
         creating.add_done_callback(lambda _: self._creating.pop(task_id, None))
         return await asyncio.shield(creating)
+
+    async def _write_files(
+        self, assignment: Assignment, run: RunSpec, files: list[TaskFile], image: ImageInfo
+    ) -> tuple[FileMount, ...]:
+        """Charge a task's account for all of its files, and write its configs and secrets."""
+        targets = (*(m.target for m in run.mounts), *(f.target for f in files), *image.volumes)
+        size_bytes = sum(file_cost_bytes(len(file.data)) for file in files)
+        size_bytes += measure_copies(run.mounts, self.config.dependencies.files, targets)
+        charge = account_of(assignment.principal), size_bytes
+        return await self.work.in_thread(self.files.write_files, assignment.task.id, files, *charge)
 
     async def _ensure_image(
         self, run: RunSpec, name: str, digest: str, stack: str, report: Report
@@ -198,8 +213,7 @@ class Preparer:
     ) -> ContainerRecord:
         record = replace(build_record(creation), volumes=retained, retains_volumes=bool(retained))
         can_check_start = _can_check_start(creation, creation.run.mounts)
-        mounter = ProjectMounter(self.api, self.files, self.work, self.config)
-        run = await mounter.provide(creation, record)
+        run = await self._provide_mounts(creation, record)
         creation = dataclasses.replace(creation, run=run)
         body = create_body(creation, record)
         # Write the record first, so that a restarted agent can find the container.
@@ -236,6 +250,15 @@ class Preparer:
         if is_waiting and can_check_start:
             await check_start(self.api, container_id)
         return record
+
+    async def _provide_mounts(self, creation: ContainerInputs, record: ContainerRecord) -> RunSpec:
+        """Provide project mounts. An account gets one of the engine's threads for unpacking."""
+        account, lock = account_of(creation.assignment.principal), asyncio.Lock()
+        if account and content_of(creation.run.mounts):
+            lock = self._unpacking.setdefault(account, lock)
+        mounter = ProjectMounter(self.api, self.files, self.work, self.config)
+        async with lock:
+            return await mounter.provide(creation, record)
 
     def _collect_files(self, run: RunSpec, values: TemplateValues) -> list[TaskFile]:
         """Return the container's configs and secrets, with templates expanded.

@@ -19,6 +19,7 @@ from skep.domain.spec.service import HealthCheck
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import procfs
+from skep.worker.engine.adapters.pacing import charge_output
 from skep.worker.engine.adapters.probe_sockets import ProbedTask
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import describe_timeout
@@ -169,6 +170,8 @@ async def _run_exec(api: DockerApi, env: Env, exec_id: str, output: bytearray) -
         while (chunk := await api.call(stream.read_out(), NO_DEADLINE_S)) is not None:
             output.extend(chunk.data)
             del output[:-OUTPUT_LIMIT_BYTES]
+            if pause_s := charge_output(len(chunk.data)):
+                await env.clock.sleep(pause_s)
     return await _wait_for_exit(api, env, exec_id)
 
 

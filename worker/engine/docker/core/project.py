@@ -7,10 +7,13 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import replace
-from skep.domain.bundles import Entry
-from skep.domain.project import lineage
+from skep.domain.bundles import Entry, read_expanded_bytes
+from skep.domain.messages.session import FileDependency
+from skep.domain.node_limits import INODE_BYTES, MOUNT_TARGETS_LIMIT
+from skep.domain.project import display, lineage
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import normalize_path
+from skep.errors import Rejected, Retryable
 
 DIRECTORY = Entry(path=b"", mode=stat.S_IFDIR | 0o755)
 """The content of a path that is missing from the project directory."""
@@ -26,6 +29,34 @@ def as_read_only(entries: Iterable[Entry]) -> list[Entry]:
         return stat.S_IFMT(entry.mode) | (0o755 if is_executable else 0o644)
 
     return [replace(entry, mode=mode(entry), uid=0, gid=0) for entry in entries]
+
+
+def measure_copies(
+    mounts: Sequence[Mount], files: Mapping[str, FileDependency], targets: Sequence[str]
+) -> int:
+    """Return the most memory that a container's read-only copies can take.
+
+    Args:
+        mounts: The container's mounts.
+        files: The secrets that the node has received, by ID.
+        targets: The paths of all mounts, files and image volumes, which may need mount points.
+
+    Raises:
+        Rejected: There are too many targets.
+        Retryable: Content has not been received yet.
+    """
+    if len(targets) > MOUNT_TARGETS_LIMIT and any(mount.project for mount in mounts):
+        raise Rejected(
+            f"a task with relative mounts is limited to {MOUNT_TARGETS_LIMIT} mounts, including "
+            f"the volumes of its image, but it has {len(targets)}"
+        )
+    copies = [mount.project for mount in mounts if mount.project and mount.kind is MountKind.TMPFS]
+    size_bytes = INODE_BYTES * sum(target.count("/") + 1 for target in targets) if copies else 0
+    for project in (project for project in copies if project.content):
+        if (first := files.get(project.content[0].id)) is None:
+            raise Retryable(f"{display(project.path)} has not been received yet")
+        size_bytes += read_expanded_bytes(first.data)
+    return size_bytes
 
 
 def as_seed(entries: Iterable[Entry]) -> list[Entry]:

@@ -10,6 +10,7 @@ import signal
 from dataclasses import dataclass
 
 from skep.runtime.env import Clock
+from skep.worker.engine.adapters.pacing import charge_output
 from skep.worker.engine.adapters.probe_sockets import ProbedTask
 from skep.worker.engine.core.causes import describe_timeout
 from skep.worker.engine.core.check_output import classify_failure
@@ -85,7 +86,16 @@ async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str |
     loop = asyncio.get_running_loop()
     exited = asyncio.Event()
     output = bytearray()
-    loop.add_reader(probe.output, _read, loop, probe.output, output)
+    resuming: asyncio.TimerHandle | None = None
+
+    def read() -> None:
+        nonlocal resuming
+        size_bytes = _read(loop, probe.output, output)
+        if size_bytes and (pause_s := charge_output(size_bytes)):
+            loop.remove_reader(probe.output)
+            resuming = loop.call_later(pause_s, loop.add_reader, probe.output, read)
+
+    loop.add_reader(probe.output, read)
     loop.add_reader(probe.running.pidfd, exited.set)
     try:
         await clock.within(timeout_s, exited.wait())
@@ -93,6 +103,8 @@ async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str |
         text = _text(output)
         return describe_timeout(timeout_s, text)
     finally:
+        if resuming is not None:
+            resuming.cancel()
         loop.remove_reader(probe.running.pidfd)
         loop.remove_reader(probe.output)
         _read(loop, probe.output, output)
@@ -109,19 +121,20 @@ async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str |
     return classify_failure(text, is_started=not is_exec_error)
 
 
-def _read(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> None:
-    """Read one chunk of output and retain the tail.
+def _read(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> int:
+    """Read one chunk of output, retain the tail, and return the number of bytes read.
 
     Reading only once per call keeps continuous output from blocking the event loop.
     """
     try:
         chunk = os.read(fd, READ_BYTES)
     except BlockingIOError:
-        return
+        return 0
     if not chunk:
         loop.remove_reader(fd)
     output.extend(chunk)
     del output[:-OUTPUT_LIMIT_BYTES]
+    return len(chunk)
 
 
 def _text(output: bytearray) -> str:
