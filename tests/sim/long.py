@@ -117,6 +117,7 @@ SCENARIOS = {
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
     "notifications": "tests.sim.scenarios.notifications:notifications",
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
+    "eager-checks": "tests.sim.scenarios.agent_time:eager_checks",
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
     "failing-relays": "tests.sim.scenarios.relays:failing_relays",
     "preflight": "tests.sim.scenarios.preflight:preflight",

@@ -210,6 +210,7 @@ STEPS = (
     "stacks",
     "notifications",
     "staggered-kills",
+    "eager-checks",
     "unresponsive-routers",
     "failing-relays",
     "preflight",

@@ -49,6 +49,7 @@ from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
     addresses,
+    agent_time,
     analysis,
     autoscaling,
     backups,
@@ -570,6 +571,7 @@ ABLATIONS = {
     **jobs.JOBS,
     **backups.BACKUPS,
     **kills.KILLS,
+    **agent_time.AGENT_TIME,
     **relays.RELAYS,
     **reverts.REVERTS,
     **hosts.HOSTS,

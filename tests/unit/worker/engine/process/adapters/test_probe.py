@@ -11,6 +11,7 @@ import pytest
 
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.spec.service import HealthCheck, Resources
+from skep.worker.engine.process.adapters import probe
 from tests.support.effort import measured
 from tests.unit.worker.engine.process.adapters.harness import (
     Harness,
@@ -112,5 +113,19 @@ def test_probe_runs_with_user_and_cgroup_of_task(tmp_path: Path) -> None:
             assert "/t1" in output
         line = "test $(id -un) = nobody"
         assert await harness.engine.probe(T1, check("CMD-SHELL", line)) is None
+
+    run_with_harness(tmp_path, body)
+
+
+def test_reading_pauses_while_the_account_is_over_its_rate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def body(harness: Harness) -> None:
+        await start_sleep_task(harness)
+        command = ("CMD", "head", "-c", "300000", "/dev/zero")
+        monkeypatch.setattr(probe, "charge_output", lambda _: 0.001)
+        assert await harness.engine.probe(T1, check(*command)) is None
+        monkeypatch.setattr(probe, "charge_output", lambda _: 3600.0)
+        assert "timed out" in str(await harness.engine.probe(T1, check(*command, timeout_s=0.3)))
 
     run_with_harness(tmp_path, body)
