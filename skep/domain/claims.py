@@ -14,6 +14,7 @@ use.
 from __future__ import annotations
 
 import functools
+import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
@@ -33,6 +34,10 @@ _HOST = re.compile(r"Host\(`([a-z0-9._-]+)`\)")
 ALL_HOSTS = "*"
 # Traefik priorities are 64-bit integers, and `int` raises ValueError for thousands of digits.
 _DIGITS_LIMIT = 20
+# Traefik repeats a name in about 17 lines of every metric series.
+_NAME_LIMIT = 80
+_DIGEST_LENGTH = 16
+_UNSAFE = re.compile(r"[^A-Za-z0-9_-]")
 
 
 class Claimant(NamedTuple):
@@ -252,6 +257,17 @@ def resolve_claims(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:
     }
 
 
+def qualify_name(name: str, service_id: str) -> str:
+    """Return the name in Traefik of an object that a service defines.
+
+    A name that is long or has special characters is abbreviated, and keeps its ending.
+    """
+    if len(name) > _NAME_LIMIT or _UNSAFE.search(name):
+        digest = hashlib.sha256(name.encode()).hexdigest()[:_DIGEST_LENGTH]
+        name = digest + _UNSAFE.sub("_", name[_DIGEST_LENGTH - _NAME_LIMIT :])
+    return f"{name}-{service_id}"
+
+
 def _qualify_names(
     source: Claimant, labels: Pairs, defined: Mapping[tuple[str, str], ServiceId]
 ) -> Pairs:
@@ -263,7 +279,9 @@ def _qualify_names(
         owner = source.id if thing in subjects else defined.get((source.stack, thing))
         if owner is None and kind == "middleware":
             owner = defined.get(("", thing))
-        return f"{name}-{owner}" if owner else name
+        if owner is None and kind == "service" and "@" not in name:
+            owner = source.id  # The name could be the qualified name of another stack's service.
+        return qualify_name(name, owner) if owner else name
 
     result = {}
     for label, value in labels:
@@ -272,7 +290,7 @@ def _qualify_names(
         if last in ("middlewares", "service"):
             used = (reference.strip().removesuffix("@swarm") for reference in value.split(","))
             value = ",".join(qualify(last.removesuffix("s"), reference) for reference in used)
-        result[f"traefik.http.{kinds}.{name}-{source.id}.{field}"] = value
+        result[f"traefik.http.{kinds}.{qualify_name(name, source.id)}.{field}"] = value
     return pairs(result)
 
 

@@ -192,7 +192,7 @@ def test_references_resolve_only_to_same_stack_or_stackless_services() -> None:
     )["d"]
     assert resolved[f"{R}.web-id3.middlewares"] == "mine-id2,theirs,common-id1,https-redirect"
     # Another stack's service is not resolved, because its router may require a password.
-    assert resolved[f"{R}.web-id3.service"] == "admin"
+    assert resolved[f"{R}.web-id3.service"] == "admin-id3"
 
 
 Predicate = Callable[[Collection[str]], bool]
@@ -242,3 +242,18 @@ def test_unparsable_rule_is_compared_verbatim() -> None:
         assert key_of(alternative) == rule.strip()
     many = " && ".join("(Host(`a`) || Host(`b`) || Method(`GET`))" for _ in range(9))
     assert len(alternatives(many)) == 1
+
+
+def test_a_qualified_name_does_not_reach_another_stack() -> None:
+    resolved = router_labels_of(spec("a", SHOP), spec("b", rule="Host(`b`)", service="a-0-id0"))
+    assert f"{S}.a-0-id0.loadbalancer.server.port" in resolved["a"]
+    assert resolved["b"][f"{R}.web-id1.service"] == "a-0-id0-id1"
+
+
+def test_long_and_unusual_names_are_abbreviated_and_stay_distinct() -> None:
+    names = ("a" + "x" * 200, "b" + "x" * 200, "a~1", "a@1")
+    labels = {f"{R}.{name}.rule": f"Host(`{number}`)" for number, name in enumerate(names)}
+    resolved = router_labels_of(replace(spec("a"), labels=pairs(labels)))["a"]
+    routers = {label.split(".")[3] for label in resolved if label.startswith(R)}
+    assert len(routers) == len(names)
+    assert all(len(name) <= 84 and not {*name} & {*"~@"} for name in routers)
