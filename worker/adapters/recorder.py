@@ -21,6 +21,7 @@ from skep.domain.messages.history import (
     Sample,
     SampleBatch,
 )
+from skep.domain.metric_accounts import interleave
 from skep.errors import CallError
 from skep.runtime.env import Env
 from skep.worker.images.managers import ManagerClient
@@ -63,9 +64,7 @@ class Recorder:
                 continue
             at_s = self._env.wall() // SECOND_NS // STEP_S * STEP_S
             if samples:
-                self._batches.append(
-                    SampleBatch(at_s=at_s, samples=tuple(samples[:READINGS_LIMIT]))
-                )
+                self._batches.append(SampleBatch(at_s=at_s, samples=select_samples(samples)))
             # Request metrics are not held back, because users watch them during a release.
             has_routes = any(sample.subject in REQUEST_SUBJECTS for sample in samples)
             is_due = has_routes or len(self._batches) >= MIN_BATCHES_PER_REPORT
@@ -85,6 +84,19 @@ class Recorder:
             # The oldest batches may have been evicted during the call.
             if self._batches and self._batches[0] is batch:
                 self._batches.popleft()
+
+
+def select_samples(samples: tuple[Sample, ...]) -> tuple[Sample, ...]:
+    """Return as many samples as fit in a batch, dropping those of the most numerous kinds.
+
+    netproxy has already ordered request samples by account. Other samples are shared by service.
+    """
+    if len(samples) <= READINGS_LIMIT:
+        return samples
+    requests = [sample for sample in samples if sample.subject in REQUEST_SUBJECTS]
+    others = (sample for sample in samples if sample.subject not in REQUEST_SUBJECTS)
+    ordered = (*interleave(others, lambda sample: sample.service), *requests)
+    return tuple(interleave(ordered, lambda sample: sample.subject)[:READINGS_LIMIT])
 
 
 def select_batch(moments: Iterable[SampleBatch]) -> tuple[SampleBatch, ...]:

@@ -94,7 +94,9 @@ class RouterServer:
         self._entry_ports: tuple[int, ...] = ()
         self._default: tuple[str, str] | None = None
         self._removal: asyncio.TimerHandle | None = None
-        self.counters = RequestCounters(self._hosts, self._has_router, lambda: self._snapshot)
+        self.counters = RequestCounters(
+            self._hosts, self._has_router, lambda: self._snapshot, self._invalidate
+        )
 
     async def start(self) -> None:
         """Write the router's files and start listening. Raises OSError on failure."""
@@ -192,6 +194,7 @@ class RouterServer:
     def close(self) -> None:
         """Stop serving requests."""
         self._closed.close()
+        self.counters.close()
         for server in self._servers:
             server.close()
         for writer in self._routers.values():
@@ -202,7 +205,7 @@ class RouterServer:
         if not self._is_current:
             router_targets = targets(self._snapshot, self._addressing)
             self._listing = build_listing(
-                router_targets, self._ports, self._challenges, self._listing
+                router_targets, self._ports, self._challenges, self._listing, self.counters.limiter
             )
             self._is_current = True
         return self._listing

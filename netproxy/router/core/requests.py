@@ -11,10 +11,13 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
 from skep.domain.base import ServiceId
+from skep.domain.claims import qualify_name
 from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import MEASURES, Subject
 from skep.domain.messages.livemetrics import BucketCounts, RouterCounters, ServiceCounters
+from skep.domain.metric_accounts import interleave
+from skep.domain.spec import routing
 from skep.netproxy.router.core.scrape import Scrape, list_increases
 
 K = TypeVar("K")
@@ -38,6 +41,7 @@ class _Route(NamedTuple):
     service_id: ServiceId
     service_name: str
     host: str
+    account: str
 
 
 class RequestTotals:
@@ -51,6 +55,7 @@ class RequestTotals:
         self._scrape: Scrape | None = None
         self._routes: frozenset[_Route] = frozenset()
         self._names: dict[ServiceId, str] = {}
+        self._accounts: dict[str, str] = {}
         self._by_service: Counter[ServiceId] = Counter()
         self._by_protocol: dict[tuple[_Route, str], tuple[int, ...]] = {}
         self._by_bucket: dict[Bucket, tuple[int, ...]] = {}
@@ -61,6 +66,7 @@ class RequestTotals:
         routes = _routes_by_router(services)
         self._routes = frozenset(routes.values())
         self._names = {route.service_id: route.service_name for route in self._routes}
+        self._accounts = {route.service_name: route.account for route in self._routes}
         self._by_service = Counter({id_: self._by_service[id_] for id_ in self._names})
         self._by_protocol = {
             key: values for key, values in self._by_protocol.items() if key[0] in self._routes
@@ -81,10 +87,11 @@ class RequestTotals:
     def report_history(self) -> list[TrafficCount]:
         """Return the totals for the time-series store, with zeros for routes without requests.
 
-        A revision that no longer has buckets is reported one last time.
+        A revision that no longer has buckets is reported one last time. Accounts take turns,
+        because a report that is too large is truncated.
         """
         sums = {(Subject.HOST, route.service_name, route.host): _ZEROS for route in self._routes}
-        for ((_, name, host), protocol), values in self._by_protocol.items():
+        for ((_, name, host, _), protocol), values in self._by_protocol.items():
             _add(sums, (Subject.HOST, name, host), values)
             _add(sums, (Subject.PROTOCOL, name, f"{host} {protocol}"), values)
         for bucket in {*self.buckets.values(), *self._by_bucket}:
@@ -98,7 +105,7 @@ class RequestTotals:
             if (bucket.service_id, bucket.revision) in serving
         }
         reported, self._reported = self._reported, frozenset(sums)
-        return [
+        counts = (
             TrafficCount(
                 subject=subject,
                 service=service,
@@ -107,11 +114,14 @@ class RequestTotals:
                 is_new=(subject, service, name) not in reported,
             )
             for (subject, service, name), values in sums.items()
-        ]
+        )
+        return interleave(counts, lambda count: self._accounts[count.service])
 
     def report_live(self, service_ids: Iterable[ServiceId]) -> RouterCounters:
         """Return the totals for the leader, omitting services that have no route."""
-        buckets = {id_: list[BucketCounts]() for id_ in service_ids if id_ in self._names}
+        routed = (id_ for id_ in service_ids if id_ in self._names)
+        ordered = interleave(routed, lambda id_: self._accounts[self._names[id_]])
+        buckets = {id_: list[BucketCounts]() for id_ in ordered}
         for bucket in sorted({*self.buckets.values(), *self._by_bucket}):
             if bucket.service_id in buckets:
                 requests, errors, *latencies = self._by_bucket.get(bucket, _ZEROS)
@@ -145,7 +155,11 @@ def _routes_by_router(services: Iterable[ServiceEndpoints]) -> Mapping[str, _Rou
         for label, rule in service.router_labels:
             if (router := _RULE.fullmatch(label)) is not None:
                 host = _HOST.search(rule)
-                # The router's full name, as in `skep.domain.claims`.
-                name = f"{router[1]}-{service.service_id}"
-                by_router[name] = _Route(service.service_id, service.name, host[1] if host else "*")
+                name = qualify_name(router[1], service.service_id)
+                hostname = host[1] if host else "*"
+                route = _Route(service.service_id, service.name, hostname, service.account)
+                by_router[name] = route
+                # Traefik makes a copy of a router for each entry point that has defaults.
+                for entry_point in (routing.HTTP, routing.HTTPS):
+                    by_router.setdefault(f"{entry_point}-{name}", route)
     return by_router

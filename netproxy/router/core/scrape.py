@@ -9,6 +9,9 @@ from typing import NamedTuple
 from skep.domain.messages.history import LATENCY_BOUNDS_S
 
 HTTP, GRPC = "http", "grpc"
+GENERATION_MARK = "~"
+"""Precedes the number that `skep.netproxy.router.core.series` adds to names to reset series."""
+_GENERATION = re.compile(rf"{GENERATION_MARK}\d+")
 # Traefik's status for a client that left before the response. A hanging task causes no 5xx.
 _CLIENT_CLOSED = "499"
 # The server errors of OpenTelemetry's semantic conventions for gRPC, except UNKNOWN (2). Traefik
@@ -39,7 +42,7 @@ class Scrape(NamedTuple):
 
 
 class Increase(NamedTuple):
-    """The new requests of one series. Names do not include the provider, such as "@swarm"."""
+    """The new requests of one series. Names include neither a generation nor a provider."""
 
     router: str
     """Empty if the series counts the attempts at `service` rather than client requests."""
@@ -49,14 +52,30 @@ class Increase(NamedTuple):
     """Counts in the order of `MEASURES[Subject.HOST]`."""
 
 
-def parse_scrape(text: str) -> Scrape:
-    """Parse a response of the metrics endpoint. Raises ValueError if a value is not a number."""
-    series = {labels: [int(float(value)), *_EMPTY[1:]] for labels, value in _TOTAL.findall(text)}
-    for labels, bound, value in _HISTOGRAM.findall(text):
-        if bound in _COLUMNS:
-            series.setdefault(labels, list(_EMPTY))[_COLUMNS[bound]] = int(float(value))
-    started = _STARTED.search(text)
-    return Scrape(float(started[1]) if started else 0.0, series)
+class ScrapeParser:
+    """An incremental parser for a response of the metrics endpoint."""
+
+    def __init__(self) -> None:
+        self.scrape = Scrape(0.0, {})
+        """The counters in the complete lines that were fed so far."""
+        self._incomplete = ""
+
+    def feed(self, chunk: str) -> None:
+        """Parse the next part of the response. Raises ValueError if a value is not a number."""
+        text, _, self._incomplete = f"{self._incomplete}{chunk}".rpartition("\n")
+        series = self.scrape.series
+        for labels, value in _TOTAL.findall(text):
+            series.setdefault(labels, list(_EMPTY))[0] = int(float(value))
+        for labels, bound, value in _HISTOGRAM.findall(text):
+            if bound in _COLUMNS:
+                series.setdefault(labels, list(_EMPTY))[_COLUMNS[bound]] = int(float(value))
+        if started := _STARTED.search(text):
+            self.scrape = Scrape(float(started[1]), series)
+
+
+def strip_generation(name: str) -> str:
+    """Return the name that a Traefik object had before its series were first reset."""
+    return _GENERATION.sub("", name)
 
 
 def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
@@ -80,7 +99,10 @@ def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
             max(0, b - a) if protocol == HTTP else 0
             for a, b in itertools.pairwise((0, *cumulative))
         )
-        router, service = (labels.get(name, "").partition("@")[0] for name in ("router", "service"))
+        router, service = (
+            strip_generation(labels.get(name, "").partition("@")[0])
+            for name in ("router", "service")
+        )
         increases.append(Increase(router, service, protocol, (requests, errors, *latencies)))
     return increases
 

@@ -12,7 +12,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from skep.domain.base import replace
+from skep.domain.base import ServiceId, replace
 from skep.domain.claims import Claimant, resolve_claims
 from skep.domain.ingress import APPLIED_PATH, PING
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
@@ -23,7 +23,8 @@ from skep.netproxy.core.holding import HOLDER_HOST, HeldService
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
 from skep.netproxy.router.core import headertimeout
 from skep.netproxy.router.core.requests import Bucket
-from skep.netproxy.router.core.split import Splitter
+from skep.netproxy.router.core.series import Name, SeriesLimiter
+from skep.netproxy.router.core.split import Splitter, pin_cookie_names
 
 API_VERSION = "1.44"
 CHALLENGES = "/.well-known/acme-challenge/"
@@ -35,7 +36,8 @@ _MIDDLEWARES = "traefik.http.middlewares."
 _ROUTERS = "traefik.http.routers."
 _SERVICES = "traefik.http.services."
 _PORT = ".loadbalancer.server.port"
-_OWN, _APPLIED, _RETRY = "skep", "skep-applied", "skep-retry"
+_OWN, _APPLIED, _RETRY, _PURGED = "skep", "skep-applied", "skep-retry", "skep-purged"
+_METRICS = "observability.metrics"
 # Retry limit for a request that has not reached any task yet. Concurrent requests also advance the
 # load balancer, so a retry may pick the same task again.
 _ATTEMPTS = 10
@@ -82,48 +84,40 @@ def build_listing(
     own_ports: LocalPorts,
     challenges: Iterable[str] = (),
     before: Listing = NO_LISTING,
+    limiter: SeriesLimiter | None = None,
 ) -> Listing:
     """Build the Docker API responses for the targets and ACME challenge tokens.
 
     Returns `before` if nothing has changed.
     """
     listed: list[dict[str, Any]] = []
-    targets = tuple(targets)
-    labels_of = resolve_claims([_claimant(target.service) for target in targets])
+    targets, limiter = tuple(targets), limiter or SeriesLimiter()
+    services = [target.service for target in targets]
+    labels_of = _resolve_labels(services, limiter)
     splitters = {
-        service.name: Splitter(service.service_id, dict(labels_of[service.name]))
-        for service, _, _ in targets
-        if service.split is not None and service.routed
-        if any(label.startswith(_ROUTERS) for label, _ in labels_of[service.name])
+        row.name: Splitter(row.service_id, limiter.suffix_of(row.service_id), labels_of[row.name])
+        for row in services
+        if row.split is not None and row.routed
+        if any(label.startswith(_ROUTERS) for label in labels_of[row.name])
     }
     buckets: dict[str, Bucket] = {}
     for target in targets:
-        service, addresses, _ = target
-        labels = dict(labels_of[service.name])
+        service, labels = target.service, labels_of[target.service.name]
         for name, splitter in splitters.items():
             labels = splitter.route(labels, is_own=name == service.name)
         if service.split is not None and service.name in splitters:
             buckets.update(splitters[service.name].list_buckets(service.split))
             listed += _split_service(target, labels, splitters[service.name], own_ports.closed)
-        elif service.routed and any(label.startswith(_ROUTERS) for label in labels):
-            if len(addresses) > 1:
-                labels |= _retries(labels)
-            elif not addresses:
-                # Make Traefik respond with 502. It would respond with 404 for an unknown service.
-                addresses, labels = (LOOPBACK,), labels | _ports(labels, own_ports.closed)
-            for address in addresses:
-                listed.append(_service(service.service_id, service.name, labels, address))
-        elif middlewares := dict(_middlewares(labels.items())):
-            # Other services use these middlewares. Traefik reads them only if the service also has
-            # a router and a port.
-            middlewares |= _router(service.service_id, f"Path(`/{service.service_id}`)")
-            middlewares[f"{_SERVICES}{service.service_id}{_PORT}"] = str(own_ports.closed)
-            listed.append(_service(service.service_id, service.name, middlewares, LOOPBACK))
+        else:
+            listed += _plain_service(target, labels, own_ports.closed)
+    ids = frozenset(entry["ID"] for entry in listed)
+    if purged := limiter.list_purged(services):
+        listed.append(_service(_PURGED, _PURGED, _define(purged, own_ports.closed), LOOPBACK))
     builtin = _builtin_labels(own_ports.responder, sorted(challenges))
     digest = hashlib.sha256(_encoded([listed, builtin, buckets])).hexdigest()[:16]
     if digest == before.digest:
         return before
-    result = Listing({}, frozenset(entry["ID"] for entry in listed), digest, before.number + 1)
+    result = Listing({}, ids, digest, before.number + 1)
     builtin |= _router(_APPLIED, f"Path(`{result.applied_path}`)")
     listed.append(_service(_OWN, _OWN, builtin, LOOPBACK))
     responses = {
@@ -133,6 +127,54 @@ def build_listing(
     }
     parents = frozenset(parent for splitter in splitters.values() for parent in splitter.parents)
     return result._replace(responses=responses, parents=parents, buckets=buckets)
+
+
+def _resolve_labels(
+    services: Sequence[ServiceEndpoints], limiter: SeriesLimiter
+) -> dict[str, dict[str, str]]:
+    """Return each service's labels by its name, without conflicts and within the series limits."""
+    resolved = resolve_claims([_claimant(service, limiter) for service in services])
+    labels_of = {}
+    for service in services:
+        labels = dict(resolved[service.name])
+        if limiter.suffix_of(service.service_id) != service.service_id:
+            labels = pin_cookie_names(labels)
+        if limiter.is_suspended(service):
+            labels |= {f"{router}.{_METRICS}": "false" for router in _list_routers(labels)}
+        labels_of[service.name] = labels
+    return labels_of
+
+
+def _plain_service(
+    target: Target, labels: dict[str, str], closed_port: int
+) -> Iterator[dict[str, Any]]:
+    """Yield the entries of a service that has one revision."""
+    service, addresses, _ = target
+    if service.routed and any(label.startswith(_ROUTERS) for label in labels):
+        if len(addresses) > 1:
+            labels = labels | _retries(labels)
+        elif not addresses:
+            # Make Traefik respond with 502. It would respond with 404 for an unknown service.
+            addresses, labels = (LOOPBACK,), labels | _ports(labels, closed_port)
+        yield from (_service(service.service_id, service.name, labels, at) for at in addresses)
+    elif middlewares := dict(_middlewares(labels.items())):
+        # Other services use these middlewares. Traefik reads them only if the service also has a
+        # router and a port.
+        middlewares |= _router(service.service_id, f"Path(`/{service.service_id}`)")
+        middlewares[f"{_SERVICES}{service.service_id}{_PORT}"] = str(closed_port)
+        yield _service(service.service_id, service.name, middlewares, LOOPBACK)
+
+
+def _define(names: Iterable[Name], closed_port: int) -> dict[str, str]:
+    """Return labels that define routers and load balancers that serve no clients."""
+    labels: dict[str, str] = {}
+    # Without a router and a load balancer, Traefik would add its defaults.
+    for kind, name in (("router", _PURGED), ("service", _PURGED), *names):
+        if kind == "router":
+            labels |= _router(name, f"Path(`/{name}`)")
+        else:
+            labels[f"{_SERVICES}{name}{_PORT}"] = str(closed_port)
+    return labels
 
 
 def _split_service(
@@ -153,9 +195,9 @@ def _split_service(
         yield from (_service(prefix, service.name, own, address) for address in addresses)
 
 
-def _claimant(service: ServiceEndpoints) -> Claimant:
+def _claimant(service: ServiceEndpoints, limiter: SeriesLimiter) -> Claimant:
     return Claimant(
-        id=service.service_id,
+        id=ServiceId(limiter.suffix_of(service.service_id)),
         name=service.name,
         stack=service.stack,
         labels=service.router_labels,
@@ -212,13 +254,14 @@ def _ports(labels: Mapping[str, str], port: int) -> dict[str, str]:
 
 def _retries(labels: Mapping[str, str]) -> dict[str, str]:
     """Return labels that make Traefik retry a service's refused connections on another task."""
-    retry_labels = {}
-    for label in labels:
-        router, _, field = label.rpartition(".")
-        if router.startswith(_ROUTERS) and field == "entrypoints":
-            name = f"{router}.middlewares"
-            retry_labels[name] = ",".join(filter(None, (labels.get(name), _RETRY)))
-    return retry_labels
+    names = (f"{router}.middlewares" for router in _list_routers(labels))
+    return {name: ",".join(filter(None, (labels.get(name), _RETRY))) for name in names}
+
+
+def _list_routers(labels: Iterable[str]) -> list[str]:
+    """Return the common prefix of each router's labels."""
+    parts = (label.rpartition(".") for label in labels if label.startswith(_ROUTERS))
+    return [router for router, _, field in parts if field == "entrypoints"]
 
 
 def _router(name: str, rule: str) -> dict[str, str]:
@@ -249,6 +292,7 @@ def _builtin_labels(port: int, tokens: list[str]) -> dict[str, str]:
         # Certificate authorities follow an application's redirect to HTTPS.
         f"{router}.entrypoints": f"{HTTP},{HTTPS}",
         f"{router}.priority": str(_FIRST),
+        f"{router}.{_METRICS}": "false",
         f"{_SERVICES}{_OWN}{_PORT}": str(port),
     }
 

@@ -19,6 +19,7 @@ from skep.domain.messages.endpoints import TrafficSplit
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import TEST_ROUTER_SUFFIX
 from skep.netproxy.router.core.requests import Bucket
+from skep.netproxy.router.core.scrape import strip_generation
 
 PARENT_SUFFIX = "-split"
 _ROUTERS, _SERVICES = "traefik.http.routers.", "traefik.http.services."
@@ -30,19 +31,16 @@ Labels = Mapping[str, str]
 class Splitter:
     """Rewrites one service's labels, which must have unique names (see `resolve_claims`)."""
 
-    def __init__(self, service_id: ServiceId, labels: Labels) -> None:
+    def __init__(self, service_id: ServiceId, suffix: str, labels: Labels) -> None:
+        """Initialize the splitter. `suffix` ends the names in `labels`."""
         self._service_id = service_id
-        self._balancers: dict[str, dict[str, str]] = {}
-        for label, value in labels.items():
-            if label.startswith(_SERVICES):
-                name, _, field = label.removeprefix(_SERVICES).partition(".")
-                self._balancers.setdefault(name, {})[field] = value
+        self._suffix = suffix
+        self._balancers = _read_balancers(labels)
         # Equal balancers share a parent and its cookie, so that a client stays on one revision
         # across all routes to the same port.
         first: dict[Pairs, str] = {}
         self._shared: dict[str, str] = {}
         for name, fields in self._balancers.items():
-            _pin_cookie_name(name, fields)
             self._shared[name] = first.setdefault(pairs(fields), name)
         self._names = tuple(first.values())
 
@@ -61,7 +59,7 @@ class Splitter:
             if not router.startswith(_ROUTERS) or field != "entrypoints":
                 continue
             if name := self._shared.get(labels.get(f"{router}.service", default)):
-                is_test = router.endswith(f"{TEST_ROUTER_SUFFIX}-{self._service_id}")
+                is_test = router.endswith(f"{TEST_ROUTER_SUFFIX}-{self._suffix}")
                 target = f"{name}-test" if is_test else f"{name}{PARENT_SUFFIX}@file"
                 result[f"{router}.service"] = target
         return result
@@ -82,7 +80,7 @@ class Splitter:
 
     def list_buckets(self, split: TrafficSplit) -> Iterator[tuple[str, Bucket]]:
         """Yield the name of each bucket's Traefik service, and the revision that serves it."""
-        for name in self._names:
+        for name in map(strip_generation, self._names):
             for number in range(BUCKETS):
                 revision = split.revision if number in split.buckets else split.stable_revision
                 yield _bucket_name(name, number), Bucket(self._service_id, revision, number)
@@ -93,10 +91,31 @@ def define_parents(parents: Iterable[str]) -> dict[str, object]:
 
     def define(name: str) -> object:
         children = [{"name": f"{_bucket_name(name, n)}@swarm", "weight": 1} for n in range(BUCKETS)]
-        cookie = {"name": f"skep_{hashlib.sha256(name.encode()).hexdigest()[:8]}", "httpOnly": True}
+        digest = hashlib.sha256(strip_generation(name).encode()).hexdigest()
+        cookie = {"name": f"skep_{digest[:8]}", "httpOnly": True}
         return {"weighted": {"services": children, "sticky": {"cookie": cookie}}}
 
     return {parent: define(parent.removesuffix(PARENT_SUFFIX)) for parent in sorted(parents)}
+
+
+def pin_cookie_names(labels: Labels) -> dict[str, str]:
+    """Return labels with which sticky sessions survive a reset of the service's metric series."""
+    result = {label: value for label, value in labels.items() if not label.startswith(_SERVICES)}
+    for name, fields in _read_balancers(labels).items():
+        result |= {f"{_SERVICES}{name}.{field}": value for field, value in fields.items()}
+    return result
+
+
+def _read_balancers(labels: Labels) -> dict[str, dict[str, str]]:
+    """Return the fields of each load balancer, with an explicit name for its sticky cookie."""
+    balancers: dict[str, dict[str, str]] = {}
+    for label, value in labels.items():
+        if label.startswith(_SERVICES):
+            name, _, field = label.removeprefix(_SERVICES).partition(".")
+            balancers.setdefault(name, {})[field] = value
+    for name, fields in balancers.items():
+        _pin_cookie_name(strip_generation(name), fields)
+    return balancers
 
 
 def _bucket_name(name: str, number: int) -> str:

@@ -122,6 +122,8 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """Set during a canary or blue-green release."""
     sleep: SleepSettings | None = None
     """Set if the service scales to zero, whether or not it is sleeping."""
+    account: str = ""
+    """The account of its request metrics (`skep.domain.metric_accounts`), if it has labels."""
 
     @property
     def canaries(self) -> tuple[Endpoint, ...]:

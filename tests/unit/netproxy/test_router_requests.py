@@ -10,7 +10,7 @@ from skep.domain.base import ServiceId
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES
 from skep.netproxy.router.core.requests import Bucket, RequestTotals
-from skep.netproxy.router.core.scrape import parse_scrape
+from skep.netproxy.router.core.scrape import Scrape, ScrapeParser
 
 ROUTERS, HOST, ID = "traefik.http.routers.", "shop.example.org", ServiceId("s1")
 SHOP = ServiceEndpoints(
@@ -35,6 +35,14 @@ def series(count: int, duration_s: float = 0.003, **labels: str) -> str:
         name, within = f"{bound:g}".replace("inf", "+Inf"), count * (duration_s <= bound)
         lines.append(f'{prefix}_request_duration_seconds_bucket{{{text},le="{name}"}} {within}\n')
     return "".join(lines)
+
+
+def parse_scrape(text: str) -> Scrape:
+    """Parse a page in chunks that end within lines."""
+    parser = ScrapeParser()
+    for start in range(0, len(text), 1000):
+        parser.feed(text[start : start + 1000])
+    return parser.scrape
 
 
 def add(totals: RequestTotals, *lines: str, started_at_s: int = 10) -> dict[str, dict[str, float]]:

@@ -13,12 +13,14 @@ import pytest
 
 from skep.cli.spec.ingress import Router, router_spec
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, pairs, replace
+from skep.domain.ingress import PING_PORT
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry, RouterFiles, ServiceEndpoints
 from skep.domain.rows.objects import Attachment
 from skep.domain.spec.service import PROCESS
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.server import RouterServer
+from skep.netproxy.router.core import series
 from tests.support.traefik import find_traefik
 from tests.unit.netproxy.support import fresh_host
 
@@ -44,6 +46,8 @@ class Web:
     def __init__(self) -> None:
         self.host = fresh_host()
         self.connections: list[asyncio.StreamWriter] = []
+        # Responses with the status 444 are held back.
+        self.is_holding, self.can_respond = asyncio.Event(), asyncio.Event()
 
     async def start(self) -> Web:
         self._server = await asyncio.start_server(self._handle, self.host, TARGET)
@@ -62,7 +66,12 @@ class Web:
                 head = (await reader.readuntil(b"\r\n\r\n")).lower()
                 length = head.partition(b"content-length: ")[2].partition(b"\r\n")[0]
                 await reader.readexactly(int(length or 0))
-                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                # The path selects the status code.
+                code = head.split()[1].partition(b"/status/")[2] or b"200"
+                if code == b"444":
+                    self.is_holding.set()
+                    await self.can_respond.wait()
+                writer.write(b"HTTP/1.1 " + code + b" OK\r\nContent-Length: 0\r\n\r\n")
         except (EOFError, OSError):
             writer.close()
 
@@ -98,12 +107,14 @@ def snapshot(
     )
 
 
-async def send_requests(host: str, count: int, name: bytes = b"a.org") -> set[bytes]:
+async def send_requests(
+    host: str, count: int, name: bytes = b"a.org", path: bytes = b"/"
+) -> set[bytes]:
     """Send `count` requests on one connection and return the distinct status lines."""
     reader, writer = await asyncio.open_connection(host, HTTP_PORT)
     status_lines = set()
     for _ in range(count):
-        writer.write(b"POST / HTTP/1.1\r\nHost: " + name + b"\r\nContent-Length: 2\r\n\r\nhi")
+        writer.write(b"POST %b HTTP/1.1\r\nHost: %b\r\nContent-Length: 2\r\n\r\nhi" % (path, name))
         head = await reader.readuntil(b"\r\n\r\n")
         length = head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0]
         await reader.readexactly(int(length))
@@ -211,6 +222,57 @@ def test_service_cannot_affect_the_routing_of_another(tmp_path: Path) -> None:
             await wait_until_routed(host, b"b.org")
             assert await send_requests(host, 9) == await send_requests(host, 9, b"b.org") == OK
             assert (bool(web.connections), len(other.connections)) == (True, 1)
+        other.kill()
+
+    run_scenario(scenario)
+
+
+async def wait_for_series(server: RouterServer, host: str, name: bytes, *, exist: bool) -> None:
+    """Let the netproxy scrape the router until series with this name exist, or are gone."""
+    while True:
+        await server.counters.read_history()
+        reader, writer = await asyncio.open_connection(host, PING_PORT)
+        writer.write(b"GET /metrics HTTP/1.0\r\n\r\n")
+        page = await reader.read()
+        writer.close()
+        if (name in page) == exist:
+            return
+        await asyncio.sleep(0.02)
+
+
+def test_status_codes_of_one_service_do_not_accumulate_in_the_router(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"CODES_LIMIT": 5, "STALE_LIMIT": 0, "PURGE_PERIOD_S": 0.2}.items():
+        monkeypatch.setattr(series, name, value)
+    monkeypatch.setattr(series, "PURGE_S", 0.1)
+
+    async def scenario() -> None:
+        web, other = await Web().start(), await Web().start()
+        preview = service("pr", other, **{"routers.a.rule": "Host(`b.org`)"})
+        async with routing(tmp_path, [web]) as (server, host):
+
+            async def count_requests() -> dict[str, int]:
+                live = await server.counters.read_live([ServiceId("web"), ServiceId("pr")])
+                return {row.service_id: row.requests for row in live.services}
+
+            await server.update(snapshot(2, web, others=(preview,)))
+            await wait_until_routed(host, b"b.org")
+            # This request outlives the names of its router and load balancer.
+            reader, writer = await asyncio.open_connection(host, HTTP_PORT)
+            writer.write(b"GET /status/444 HTTP/1.1\r\nHost: b.org\r\n\r\n")
+            await other.is_holding.wait()
+            before = (await count_requests())["web"]
+            for code in range(700, 706):
+                await send_requests(host, 1, b"b.org", b"/status/%d" % code)
+            await wait_for_series(server, host, b"a-pr", exist=False)
+            other.can_respond.set()
+            assert await reader.readline() == b"HTTP/1.1 444 status code 444\r\n"
+            writer.close()
+            await wait_for_series(server, host, b'code="444"', exist=True)
+            assert await send_requests(host, 3, b"b.org") == await send_requests(host, 7) == OK
+            await wait_for_series(server, host, b"a-pr", exist=False)
+            assert await count_requests() == {"web": before + 7}
         other.kill()
 
     run_scenario(scenario)

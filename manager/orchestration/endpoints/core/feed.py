@@ -38,6 +38,7 @@ from skep.manager.orchestration.endpoints.core.node_view import EndpointIndex, N
 from skep.manager.orchestration.endpoints.core.projection import ServiceContext, project_service
 from skep.manager.orchestration.endpoints.core.sleep import with_sleep
 from skep.manager.orchestration.mesh import read_mesh_mtu
+from skep.manager.orchestration.services.metric_accounts import find_account
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 
 # Endpoints per frame, at about 100 bytes each. Frames must be small enough not to delay heartbeats.
@@ -309,7 +310,12 @@ def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEn
     )
     stack = stack_name(view, service)
     hostname_of = _Hostnames(view, stack).hostname_of
-    context = ServiceContext(stack=stack, hostname_of=hostname_of, down_nodes=down_nodes)
+    context = ServiceContext(
+        stack=stack,
+        account=find_account(view, service),
+        hostname_of=hostname_of,
+        down_nodes=down_nodes,
+    )
     projected = project_service(service, tasks, attachments, context)
     return projected and with_sleep(projected, service)
 

@@ -174,7 +174,7 @@ class EncodedEndpoints:
             return None
         if is_routed and not has_router:
             # Labels may contain passwords.
-            service = replace(service, router_labels=(), claims=(), created_at_ns=0)
+            service = replace(service, router_labels=(), claims=(), created_at_ns=0, account="")
         if shared == self.networks:
             return service
         visible = shared | self._ingress

@@ -28,6 +28,8 @@ class ServiceContext:
 
     stack: str = ""
     """Name of the service's stack."""
+    account: str = ""
+    """The account that is charged for the service's metric series."""
     hostname_of: Callable[[Task], str] = lambda task: ""
     """Returns the container hostname of a task."""
     down_nodes: Set[NodeId] = frozenset()
@@ -92,6 +94,7 @@ def project_service(
         leader_id=None if leader is None else leader.id,
         is_job=service.spec.mode.is_job,
         budget_group=group,
+        account=context.account if routing.labels else "",
     )
 
 
