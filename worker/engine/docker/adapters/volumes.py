@@ -14,7 +14,12 @@ from skep.domain.spec.storage import LOCAL, Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
-from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_storage_volume
+from skep.worker.engine.docker.core.mounts import (
+    as_mount,
+    find_node_access,
+    has_other_storage,
+    is_storage_volume,
+)
 from skep.worker.engine.docker.core.paths import ApiPath
 
 
@@ -46,7 +51,8 @@ async def ensure_volumes(api: DockerApi, mounts: Iterable[Mount]) -> None:
     Creating them here prevents another task from defining them first.
 
     Raises:
-        Rejected: A volume grants access to the node that its mount does not declare.
+        Rejected: A volume grants access to the node that its mount does not declare, or has other
+            storage than the mount's options name.
         ApiError: A volume cannot be created.
         Retryable: The engine does not respond.
     """
@@ -67,6 +73,11 @@ async def ensure_volumes(api: DockerApi, mounts: Iterable[Mount]) -> None:
         if existing is None:
             raise Retryable(f"volume {mount.source} was removed right after it was created")
         check_volume(existing, mount)
+        if has_other_storage(existing, mount):
+            raise Rejected(
+                f"volume {mount.source} exists on this node with another type or device than in "
+                "its driver_opts; use a different volume name"
+            )
 
 
 async def check_container(api: DockerApi, container_id: str) -> None:

@@ -137,6 +137,19 @@ def find_node_access(existing: Mount, declared: Mount | None = None) -> str:
     return find_unsafe_mount(replace(existing, driver_options=pairs(mounted)), is_expanded=True)
 
 
+def has_other_storage(existing: Mount, declared: Mount) -> bool:
+    """Return whether a mount names a device, but would get the files of an `existing` volume.
+
+    Nobody checks who owns those files, because only volumes without a device are adopted.
+    """
+
+    def get_device(mount: Mount) -> tuple[str | None, ...]:
+        options = {name.lower(): value for name, value in mount.driver_options}
+        return options.get("type"), options.get("device")
+
+    return any(get_device(declared)) and get_device(existing) != get_device(declared)
+
+
 def is_storage_volume(existing: Mount) -> bool:
     """Return whether an engine volume was created by `to_engine_volume`, based on its name."""
     options = dict(existing.driver_options)

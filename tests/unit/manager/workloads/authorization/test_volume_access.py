@@ -33,6 +33,7 @@ from skep.manager.workloads.resources.core.volumes import remove_volume
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
     find_node_access,
+    has_other_storage,
     is_storage_volume,
     to_engine_volume,
 )
@@ -176,6 +177,14 @@ def test_existing_volume_is_checked_by_actual_driver_and_options() -> None:
     assert is_storage_volume(existing("local", own.driver_options, own.source))
     assert not is_storage_volume(existing("local", BIND, own.source))
     assert find_node_access(existing("local", own.driver_options, own.source), volume(own.source))
+
+
+def test_options_do_not_disguise_an_existing_volume() -> None:
+    export = volume(driver_options=options("nfs", "rw"))
+    assert has_other_storage(volume(), volume(driver_options=MEMORY))
+    assert has_other_storage(export, volume(driver_options=options("nfs", "rw", ":/other")))
+    assert not has_other_storage(export, volume(driver_options=options("nfs", "rw,soft")))
+    assert not has_other_storage(export, volume())
 
 
 def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
