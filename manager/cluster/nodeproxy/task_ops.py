@@ -19,7 +19,7 @@ from skep.domain.messages.execution import (
     TaskJob,
 )
 from skep.domain.rows.objects import Task
-from skep.domain.rows.users import User
+from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.nodeproxy.exec import READ_ONLY_ACTIONS, ExecProxy
@@ -108,6 +108,10 @@ def _reject_copy(view: View, user: User, task: Task) -> None:
 
 def _check_processes(view: View, user: User, task: Task) -> None:
     check_exec(view, user, task, "list the processes of")
+    if user.role is UserRole.VIEWER:
+        raise CallError(
+            Code.PERMISSION_DENIED, "viewers cannot list processes, because they show commands"
+        )
 
 
 def _check_reader(view: View, user: User, task: Task) -> None:
