@@ -9,6 +9,7 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.fencing import without_default_fencing
+from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Object, Service
 from skep.domain.rows.users import User
 from skep.domain.spec.routing import routing_of
@@ -45,7 +46,7 @@ def check_spec(owners: Owners, user: User, before: Object | None, after: Service
         kept.update(list_unsafe_targets(after.spec) if restored else ())
     for restriction in list_restrictions(owners, user, after):
         if restriction.key not in kept:
-            raise denied(restriction.message, restriction.field)
+            raise denied(restriction.message + _explain_digest(old, after), restriction.field)
     if old is not None and not restored and _list_exposure(after.spec) - _list_exposure(old.spec):
         _check_exposed_tasks(owners, user, old)
 
@@ -63,6 +64,15 @@ def _is_same_definition(old: ServiceSpec, new: ServiceSpec) -> bool:
         written_defaults=new.written_defaults,
         task=replace(old.task, force_update=new.task.force_update),
     )
+
+
+def _explain_digest(old: Service | None, new: Service) -> str:
+    """Return advice if a service changes only because its image's tag has moved, or ""."""
+    digest = "" if old is None else old.spec.task.run.image_digest
+    pinned = with_value(new.spec, "task.run.image_digest", digest)
+    if old is None or not _is_same_definition(old.spec, pinned):
+        return ""
+    return "; only its image's digest has changed: to keep it, pass --resolve-image changed"
 
 
 def _list_exposure(spec: ServiceSpec) -> set[object]:

@@ -56,6 +56,7 @@ FindTargets = Callable[[View, Any], Iterable[Object]]
 
 # Denials quote names that have not been validated yet.
 MESSAGE_LIMIT = 1_000
+_VERBS = {"StartOneOff": "run commands in", "RunJob": "run", "PromoteService": "promote"}
 
 
 def check_targets(view: View, caller: Caller | None, method: str, request: Any) -> None:
@@ -82,20 +83,20 @@ def check_targets(view: View, caller: Caller | None, method: str, request: Any) 
         if method in OPERATIONAL_METHODS:
             permissions.check_rows(view, user, rows)
         else:
-            _check_access(view, user, rows, method.rpartition("/")[2])
+            _check_access(view, user, rows, _VERBS.get(method.rpartition("/")[2], "access"))
     except CallError as error:
         if len(error.message) <= MESSAGE_LIMIT:
             raise
         raise CallError(error.code, f"{error.message[:MESSAGE_LIMIT]}...") from None
 
 
-def _check_access(view: View, user: User, rows: Iterable[Object], call: str) -> None:
+def _check_access(view: View, user: User, rows: Iterable[Object], verb: str) -> None:
     for row in rows:
         match row:
             case Service():
-                permissions.check_access(view, user, row, f"call {call} for service {row.name}")
+                permissions.check_access(view, user, row, f"{verb} service {row.name}")
             case Task():
-                permissions.check_exec(view, user, row, f"call {call} for")
+                permissions.check_exec(view, user, row, verb)
             case Volume():
                 permissions.check_volume(view, user, row)
             case _:
