@@ -22,9 +22,9 @@ MIN_CHECK_INTERVAL_NS = SECOND_NS // 10
 
 # ------------------------------------------------------------------------------------- nodes
 
-COMMANDS_PER_S = 20
+COMMANDS_PER_S = 10
 """Check commands per account. Queue reads have a separate limit of the same size."""
-BUILTIN_PROBE_COST = 0.2
+BUILTIN_PROBE_COST = 0.1
 """What an HTTP or TCP probe counts as, since it starts no process."""
 STARTS_PER_S = 20
 """Attempts to prepare a task per account, which include restarts and the runs of jobs."""

@@ -63,7 +63,7 @@ class _Reader:
     """A client's subscription, and the events that wake its producers and consumer."""
 
     subscription: LogSubscription
-    account: str = field(default_factory=current_account)
+    account: str
     is_changed: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     has_capacity: asyncio.Event = field(default_factory=asyncio.Event)
@@ -125,7 +125,9 @@ class LogBroker:
             with record_denials(self._note, METHOD, subject):
                 check_rows(self._store.tables, user, [*rows, *tasks])
         principal = caller_principal(current_caller.get())
-        reader = _Reader(LogSubscription(request, selection, principal, self._env.ids))
+        reader = _Reader(
+            LogSubscription(request, selection, principal, self._env.ids), current_account()
+        )
 
         def on_changes(changes: list[Change]) -> None:
             if request.follow and any(isinstance(each.row, Task | Node) for each in changes):

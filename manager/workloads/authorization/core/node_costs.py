@@ -141,7 +141,9 @@ class Cost(NamedTuple):
     def format(self, amount: float) -> str:
         """Format an amount of the resource."""
         count = math.ceil(amount)
-        return data_size(count) if self.quota.endswith("_bytes") else str(count)
+        if not self.quota.endswith("_bytes"):
+            return str(count)
+        return data_size(count) if count < 2**30 else f"{count / 2**30:.2f} GiB"
 
 
 COSTS = (

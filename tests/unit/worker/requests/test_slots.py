@@ -47,7 +47,7 @@ def test_job_slots_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_checks_starts_and_output_are_paced_per_account() -> None:
     async def body(env: Env) -> None:
         time, started_at = AgentTime(env), env.now()
-        for _ in range(101):
+        for _ in range(51):
             await time.wait_to_check(DORA, None)
         # The first four seconds' worth does not wait.
         assert env.now() - started_at == pytest.approx(1.0, abs=0.1)

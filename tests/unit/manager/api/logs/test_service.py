@@ -385,6 +385,22 @@ def test_streams_per_node_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     run_scenario(body, range(2))
 
 
+def test_one_user_gets_a_share_of_a_nodes_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(readers, "REQUESTS_PER_NODE_LIMIT", 2)
+
+    async def body(harness: Harness) -> None:
+        monkeypatch.setattr(readers, "current_account", lambda: "dora")
+        reading = harness.follow([])
+        await harness.until("one each", lambda: len(harness.brokers[0]._streams) == 2)
+        with pytest.raises(Unavailable, match="too many log streams from node w1"):
+            await harness.read([])
+        monkeypatch.setattr(readers, "current_account", lambda: "eve")
+        await harness.read([])
+        reading.cancel()
+
+    run_scenario(body, range(1))
+
+
 def test_worker_limits_concurrent_log_requests() -> None:
     async def body(harness: Harness) -> None:
         publisher = harness.publishers[NodeId("w1")]

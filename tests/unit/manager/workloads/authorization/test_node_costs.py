@@ -16,6 +16,8 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.users import Quota, User, UserRole
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import HealthCheck, LogPolicy, ServiceSpec, StackSpec
@@ -31,6 +33,8 @@ from skep.domain.spec.storage import (
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.core.step import Step
+from skep.manager.operations.restores.core.steps import find_job
 from skep.manager.workloads.images.core.registry import store_image
 from skep.manager.workloads.resources.core.retained import check_retained_quota
 from tests.unit.manager.api.control.deployers import spec
@@ -241,6 +245,19 @@ def test_retained_copies_are_limited_across_a_users_stacks() -> None:
     check_retained_quota(tx, replace(user, quota=Quota(disk_bytes=2 * MIB)))
     with pytest.raises(CallError, match=r"2\.0 MiB of retained copies"):
         check_retained_quota(tx, replace(user, quota=Quota(disk_bytes=MIB)))
+
+
+def test_one_deployer_gets_one_of_a_nodes_downloads() -> None:
+    tx = Transaction(Tables(), 0)
+    part = RestorePart(volume="data", volume_id=VolumeId("v1"), backup_id="b1")
+    restore = Restore(target=RestoreTarget.NEW, parts=(part,), node_id=NodeId("n1"))
+    row = Operation(
+        id="", kind=OperationKind.RESTORE, phase=OperationPhase.STAGING, restore=restore
+    )
+    authors = {"1": "deployer dora", "2": "deployer dora", "3": "deployer eve", "4": "admin root"}
+    for id_, author in authors.items():
+        tx.create(replace(row, id=id_, author=author))
+    assert [id_ for id_ in authors if find_job(Step(tx, id_, str))] == ["1", "3"]
 
 
 def test_bundle_cannot_expand_beyond_its_declared_size() -> None:
