@@ -67,8 +67,8 @@ def list_denied(**run: Any) -> tuple[set[str], set[str]]:
         await manager.call("CreateSecret", lend())
         service = spec("bank_web", **{"mounts": (make_mount("bank_data"),), **run})
         for name in ("bank_web", "bank_job"):
-            request = update_request(replace(service, name=name))
-            await manager.call("UpdateService", replace(request, request_id=name))
+            update = update_request(replace(service, name=name))
+            await manager.call("UpdateService", replace(update, request_id=name))
         running = manager.store.tables.get(Task, TASK_ID)
         assert running is not None
         await manager.store.update(lambda tx: tx.update(replace(running, revision=2)))

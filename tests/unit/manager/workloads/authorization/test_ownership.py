@@ -51,7 +51,9 @@ def write(
 
     def run(tx: Transaction) -> None:
         world.call(mutation, tx, request)
-        writes.check_writes(tx, user, user and quotas.count_usage(world.tables, user))
+        writes.check_writes(
+            tx, user, None if user is None else quotas.count_usage(world.tables, user)
+        )
 
     world.transact(run)
 
