@@ -10,9 +10,10 @@ module.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NewType, ParamSpec, Protocol, TypeVar
 
@@ -154,6 +155,10 @@ class Authorize(Protocol):
         """Raise CallError to deny the call. `request` is empty for streams."""
 
 
+CONCURRENT_RESPONSES = 4
+"""The default number of large responses of one kind that are built for a caller at a time."""
+
+
 class Meter(Protocol):
     """Tracks the server time used by each caller (`skep.domain.identity.current_caller`).
 
@@ -184,6 +189,21 @@ class Meter(Protocol):
         """
         return None
 
+    def build_response(
+        self, queue: str, limit: int = CONCURRENT_RESPONSES
+    ) -> contextlib.AbstractAsyncContextManager[None]:
+        """Wait until a large response may be built for the caller, and hold that permission.
+
+        Args:
+            queue: The kind of response, in the plural. Blocks of one kind must not be nested.
+            limit: How many of the caller's responses of this kind can be built concurrently.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if the wait takes too long, or if the caller has too many
+                unread responses.
+        """
+        return contextlib.nullcontext()
+
     def hold_response(self, size: int) -> Callable[[], None] | None:
         """Account for a response of `size` bytes that stays in memory until the caller reads it.
 
@@ -200,6 +220,16 @@ class Meter(Protocol):
         """Call `hold_response`, and release the response when the current task finishes."""
         if (release := self.hold_response(size)) and (task := asyncio.current_task()):
             task.add_done_callback(lambda _: release())
+
+    @contextlib.contextmanager
+    def hold_frame(self, size: int) -> Iterator[None]:
+        """Call `hold_response` for a frame of a stream, and release it when the block ends."""
+        release = self.hold_response(size)
+        try:
+            yield
+        finally:
+            if release is not None:
+                release()
 
     def run_limited(self, function: Callable[[], T]) -> T:
         """Call a function within the caller's time limit; see `Sandbox.run_limited`."""

@@ -17,13 +17,14 @@ import logging
 import math
 import types
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from typing import Any, TypeVar
 
 from skep.domain.identity import Caller, Role, current_caller
+from skep.domain.messages.calls import METHOD as CALLS
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.manager.orchestration.identity.permissions import check_request
-from skep.runtime.env import CallHandler, Env, Meter, Stream, StreamHandler
+from skep.runtime.env import CONCURRENT_RESPONSES, CallHandler, Env, Meter, Stream, StreamHandler
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +66,7 @@ class UserMeter(Meter):
         self._unsent_bytes: Counter[str] = Counter()
         self._queues: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._children: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._builders: dict[tuple[str, str], asyncio.Semaphore] = {}
         self._is_timing = False
 
     def meter_call(self, handler: CallHandler) -> CallHandler:
@@ -123,6 +125,28 @@ class UserMeter(Meter):
                 while (delay_s := self._delay_s(user)) > 0:
                     await self._env.clock.sleep(delay_s)
 
+    @contextlib.asynccontextmanager
+    async def build_response(
+        self, queue: str, limit: int = CONCURRENT_RESPONSES
+    ) -> AsyncIterator[None]:
+        """Limit the large responses in progress. Implements `Meter.build_response`."""
+        user = limited_name(current_caller.get())
+        if not user:
+            yield
+            return
+        builders = self._builders.setdefault((user, queue), asyncio.Semaphore(limit))
+        try:
+            await self._env.clock.within(WAIT_LIMIT_S, builders.acquire())
+        except TimeoutError:
+            raise _exhausted(f"{user} has too many {queue} in progress on this manager") from None
+        try:
+            await self.wait()
+            if self._unsent_bytes[user] >= UNSENT_LIMIT_BYTES:
+                raise _exhausted(f"{user} has too many unread responses on this manager")
+            yield
+        finally:
+            builders.release()
+
     def hold_response(self, size: int) -> Callable[[], None] | None:
         """Account for an unread response. Implements `Meter.hold_response`."""
         user = limited_name(current_caller.get())
@@ -168,6 +192,11 @@ class UserMeter(Meter):
         """Charge a caller for a block that runs in another task, such as a transaction."""
         user = limited_name(caller)
         return self._time(user) if user else contextlib.nullcontext()
+
+    def charge_time(self, caller: Caller | None, work_s: float) -> None:
+        """Charge a caller for work that another thread has done."""
+        if user := limited_name(caller):
+            self._add_debt(user, work_s)
 
     def _delay_s(self, user: str) -> float:
         if not user:
@@ -237,7 +266,9 @@ class _MeteredStream:
         self._meter = meter
 
     async def send(self, frame: bytes) -> None:
-        await self._stream.send(frame)
+        # The responses to pipelined calls are held from the time they are built.
+        with self._meter.hold_frame(0 if self._method == CALLS else len(frame)):
+            await self._stream.send(frame)
         await self._meter.wait_indefinitely()
 
     async def receive(self) -> bytes | None:
