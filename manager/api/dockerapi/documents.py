@@ -87,19 +87,17 @@ class ObjectCache:
 
     async def encode_list(
         self, rows: Iterable[R], extra_field: Callable[[R], bytes] | None = None
-    ) -> bytes:
-        """Return the objects for `rows` as a JSON array.
+    ) -> AsyncIterator[bytes]:
+        """Yield the encoded object for each row.
 
         `extra_field` returns an additional `"name":value` member to append to each object.
         """
-        parts: list[bytes | msgspec.Raw] = []
         redactor = Redactor(self._store.tables, current_caller.get())
         async for row in in_batches(self._env, rows):
-            parts += self._pieces(row, redactor)
+            pieces = self._pieces(row, redactor)
             if extra_field is not None:
-                parts[-1:] = b",", extra_field(row), b"}"
-            parts.append(b",")
-        return b"".join((b"[", *parts[:-1], b"]"))
+                pieces = (*pieces[:-1], b",", extra_field(row), b"}")
+            yield b"".join(pieces)
 
     def _pieces(self, row: Object, redactor: Redactor) -> _Pieces:
         access, view = redactor.get_access(row), self._store.tables
@@ -109,7 +107,9 @@ class ObjectCache:
             return entry.pieces
         key = self._converter.key(view, row)
         pieces = self._convert(row, access) if entry is None or entry.key != key else entry.pieces
-        self._entries[access][row.id] = _CacheEntry(row, self._generation, key, pieces)
+        # A client may read a list slowly, so the row may have been replaced or removed.
+        if view.get(self._row_type, row.id) is row:
+            self._entries[access][row.id] = _CacheEntry(row, self._generation, key, pieces)
         return pieces
 
     def _convert(self, row: Object, access: Access) -> _Pieces:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import msgspec
@@ -25,6 +25,7 @@ from skep.manager.api.dockerapi.core.services import service_object, service_sta
 from skep.manager.api.dockerapi.core.specs import spec_of_task
 from skep.manager.api.dockerapi.core.volumes import volume_object
 from skep.manager.api.dockerapi.documents import ObjectCache, in_batches
+from skep.manager.api.dockerapi.lists import QUEUE, Part, respond_in_chunks
 from skep.manager.api.dockerapi.messages import Request, Response, json_response
 from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.core.tables import Tables, View
@@ -86,17 +87,31 @@ class ReadHandlers:
     def _tables(self) -> Tables:
         return self._context.tables
 
-    async def _select_rows(self, kind: type[Object], request: Request) -> list[Any]:
+    async def _list(
+        self,
+        kind: type[Object],
+        request: Request,
+        extra_field: Callable[[Any], bytes] | None = None,
+    ) -> AsyncIterator[bytes]:
+        """Authorize a list request, and return its objects, which are selected on first use."""
         await self._context.authorize(f"List{kind.__name__}s")
         if kind is Node:
             await self._context.reachability.refresh()
         filters = parse_filters(request.query.get("filters", ""))
-        return await self._context.select(kind, filters)
+
+        async def encode() -> AsyncIterator[bytes]:
+            rows = await self._context.select(kind, filters)
+            async for data in self._caches[kind].encode_list(rows, extra_field):
+                yield data
+
+        return encode()
+
+    async def _respond(self, *parts: Part) -> Response:
+        return await respond_in_chunks(self._context.channel.meter, parts)
 
     def _list_handler(self, kind: type[Object]) -> Handler:
         async def list_(request: Request, _: str) -> Response:
-            rows = await self._select_rows(kind, request)
-            return Response(body=await self._caches[kind].encode_list(rows))
+            return await self._respond(await self._list(kind, request))
 
         return list_
 
@@ -109,14 +124,12 @@ class ReadHandlers:
         return get
 
     async def _list_services(self, request: Request, _: str) -> Response:
-        rows, cache = await self._select_rows(Service, request), self._caches[Service]
-
         def status(row: Service) -> bytes:
             counts = service_status(self._tables, row)
             return b'"ServiceStatus":' + msgspec.json.encode(counts)
 
         extra_field = status if request.flag("status") else None
-        return Response(body=await cache.encode_list(rows, extra_field))
+        return await self._respond(await self._list(Service, request, extra_field))
 
     async def _get_service(self, request: Request, ref: str) -> Response:
         await self._context.authorize("GetService")
@@ -127,9 +140,8 @@ class ReadHandlers:
         return Response(body=self._caches[Service].encode(row))
 
     async def _list_volumes(self, request: Request, _: str) -> Response:
-        rows = await self._select_rows(Volume, request)
-        volumes = await self._caches[Volume].encode_list(rows)
-        return Response(body=b'{"Volumes":' + volumes + b',"Warnings":null}')
+        volumes = await self._list(Volume, request)
+        return await self._respond(b'{"Volumes":', volumes, b',"Warnings":null}')
 
     async def _list_containers(self, request: Request, _: str) -> Response:
         await self._context.authorize("ListTasks")
@@ -137,18 +149,29 @@ class ReadHandlers:
         limit = request.query.get("limit") or "0"
         if not re.fullmatch(r"-?[0-9]{1,9}", limit):
             raise Rejected(f"invalid limit '{limit[:80]}': must be an integer", field="limit")
-        return json_response(
-            await self._containers(filters, include_stopped=request.flag("all"), limit=int(limit))
+        return await self._respond(
+            self._containers(filters, include_stopped=request.flag("all"), limit=int(limit))
         )
 
     async def _containers(
         self, filters: Filters, *, include_stopped: bool, limit: int = 0
-    ) -> list[dict[str, Any]]:
+    ) -> AsyncIterator[bytes]:
         env = self._context.env
         containers = container_list(
             self._context.visible, filters, env.wall(), include_stopped=include_stopped, limit=limit
         )
-        return [summary async for summary in in_batches(env, containers) if summary is not None]
+        async for summary in in_batches(env, containers):
+            if summary is not None:
+                yield msgspec.json.encode(summary)
+
+    async def _images(self, filters: Filters) -> AsyncIterator[bytes]:
+        for image in image_list(await self._redact_tasks(), filters):
+            yield msgspec.json.encode(image)
+
+    async def _volume_usages(self) -> AsyncIterator[bytes]:
+        unknown = {"Size": -1, "RefCount": -1}
+        async for row in in_batches(self._context.env, select(self._context.visible, Volume, {})):
+            yield msgspec.json.encode({**volume_object(row), "UsageData": unknown})
 
     async def _redact_tasks(self) -> View:
         """Return a view redacted for the caller, with its task cache warmed.
@@ -166,11 +189,12 @@ class ReadHandlers:
     async def _list_images(self, request: Request, _: str) -> Response:
         await self._context.authorize("ListTasks")
         filters = parse_filters(request.query.get("filters", ""))
-        return json_response(image_list(await self._redact_tasks(), filters))
+        return await self._respond(self._images(filters))
 
     async def _get_image(self, request: Request, ref: str) -> Response:
         await self._context.authorize("ListTasks")
-        return json_response(image_object(await self._redact_tasks(), ref))
+        async with self._context.channel.meter.build_response(QUEUE):
+            return json_response(image_object(await self._redact_tasks(), ref))
 
     async def _get_network(self, request: Request, ref: str) -> Response:
         await self._context.authorize("GetNetwork")
@@ -186,14 +210,14 @@ class ReadHandlers:
     async def _disk_usage(self, request: Request, _: str) -> Response:
         """Report disk usage with unknown sizes, because managers do not track them."""
         await self._context.authorize("ListVolumes")
-        unknown = {"Size": -1, "RefCount": -1}
-        rows = select(self._context.visible, Volume, {})
-        volumes = [{**volume_object(row), "UsageData": unknown} for row in rows]
-        containers = await self._containers({}, include_stopped=True)
-        images = image_list(await self._redact_tasks(), {})
-        empty: dict[str, Any] = {"LayersSize": 0, "BuildCache": []}
-        return json_response(
-            {**empty, "Images": images, "Containers": containers, "Volumes": volumes}
+        return await self._respond(
+            b'{"LayersSize":0,"BuildCache":[],"Images":',
+            self._images({}),
+            b',"Containers":',
+            self._containers({}, include_stopped=True),
+            b',"Volumes":',
+            self._volume_usages(),
+            b"}",
         )
 
     async def _get_node(self, request: Request, ref: str) -> Response:

@@ -96,8 +96,8 @@ class DockerApiRouter:
         if isinstance(response, Upgrade):
             run = response.run
             return replace(response, run=lambda stream: self._channel.meter.charge(run(stream)))
+        self._channel.meter.hold_response_in_task(len(response.body))
         if response.chunks is None:
-            self._channel.meter.hold_response_in_task(len(response.body))
             return response
         return replace(response, chunks=self._meter_chunks(response.chunks))
 

@@ -39,6 +39,10 @@ async def write(store: Store, *rows: Object) -> None:
     await store.update(run)
 
 
+async def decode_list(cache: ObjectCache, rows: Any) -> list[Any]:
+    return [msgspec.json.decode(data) async for data in cache.encode_list(rows)]
+
+
 def test_object_is_reencoded_when_a_dependency_changes() -> None:
     async def body(env: Env, store: Store) -> None:
         encoded = []
@@ -54,13 +58,13 @@ def test_object_is_reencoded_when_a_dependency_changes() -> None:
         rows = list(store.tables.all(Service))
         first = {"ID": "s1", "Nodes": [], "Spec": {}}
         for _ in range(2):
-            assert msgspec.json.decode(await cache.encode_list(rows))[0] == first
+            assert (await decode_list(cache, rows))[0] == first
         assert encoded == ["s1", "s2"]
         await write(store, replace(rows[1], revision=2))
-        await cache.encode_list(store.tables.all(Service))
+        await decode_list(cache, store.tables.all(Service))
         assert encoded == ["s1", "s2", "s2"]
         await write(store, node("n1"))
-        objects = msgspec.json.decode(await cache.encode_list(store.tables.all(Service)))
+        objects = await decode_list(cache, store.tables.all(Service))
         assert [obj["Nodes"] for obj in objects] == [["n1"], ["n1"]]
 
     with_store(body)
@@ -97,10 +101,7 @@ def test_encoding_long_list_yields_to_event_loop() -> None:
                 await env.clock.sleep(0)
 
         background = env.spawn("own", count_turns())
-        assert (
-            len(msgspec.json.decode(await cache.encode_list(store.tables.all(Service))))
-            == 3 * BATCH_SIZE
-        )
+        assert len(await decode_list(cache, store.tables.all(Service))) == 3 * BATCH_SIZE
         background.cancel()
         assert turns >= 2
 
