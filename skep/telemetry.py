@@ -34,6 +34,8 @@ STALL_S = 0.05
 IDLE_TIMEOUT_S = 10.0
 # Far more than the expected number of scrapers.
 CONNECTIONS_LIMIT = 64
+# Building the page competes with the event loop, so a deployer or viewer gets a tenth of the time.
+PAUSE_FACTOR = 9
 
 
 class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
@@ -48,6 +50,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
     def __init__(self, address: tuple[str, int], handler: type[MetricsHandler]) -> None:
         super().__init__(address, handler)
         self._open: dict[socket.socket, None] = {}
+        self.user_locks: dict[str, threading.Lock] = {}
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """Serve a connection in a new thread, closing the oldest ones if there are too many.
@@ -80,6 +83,7 @@ class _Server6(_Server):
 
 
 class _Handler(MetricsHandler):
+    server: _Server
     registry = REGISTRY
     # An idle connection occupies a thread.
     timeout = IDLE_TIMEOUT_S
@@ -89,13 +93,31 @@ class _Handler(MetricsHandler):
         # Plaintext connections are local and have no certificate.
         certificate = getattr(self.connection, "getpeercert", None)
         if certificate is not None:
-            role = identify_peer(certificate(True)).identity.role
+            identity = identify_peer(certificate(True)).identity
+            role = identity.role
             if not (role.is_node or role.is_user):
                 self.send_error(
                     HTTPStatus.FORBIDDEN, f"role {role.value} is not allowed to read metrics"
                 )
                 return
+            if role.is_limited:
+                self._serve_user(identity.name)
+                return
         super().do_GET()
+
+    def _serve_user(self, user: str) -> None:
+        """Serve a deployer's or viewer's scrapes one at a time, with a pause after each."""
+        lock = self.server.user_locks.setdefault(user, threading.Lock())
+        if not lock.acquire(timeout=IDLE_TIMEOUT_S):
+            self.send_error(HTTPStatus.TOO_MANY_REQUESTS, f"{user} has too many pending scrapes")
+            return
+        started_s = time.thread_time()
+        try:
+            super().do_GET()
+        finally:
+            pause = threading.Timer(PAUSE_FACTOR * (time.thread_time() - started_s), lock.release)
+            pause.daemon = True
+            pause.start()
 
 
 def serve(address: str, credentials: Credentials | None) -> bool:

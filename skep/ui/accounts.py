@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import TypeVar, TypeVarTuple
 
@@ -28,6 +29,14 @@ class Account:
 
         See `skep.runtime.env.Meter.hold_response_in_task`.
         """
+
+    def build_response(self) -> AbstractAsyncContextManager[None]:
+        """Wait until a large response may be built. See `skep.runtime.env.Meter.build_response`."""
+        return nullcontext()
+
+    def hold_frame(self, size: int) -> AbstractContextManager[None]:
+        """Count a WebSocket message against the user's memory budget while it is being sent."""
+        return nullcontext()
 
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
         """Run a pure function on an untrusted file. See `skep.runtime.env.Sandbox.run_isolated`."""

@@ -15,6 +15,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from skep.domain.messages.execution import TaskUsage
+from skep.domain.metric_accounts import interleave
 from skep.domain.rows.states import TaskState
 from skep.worker.adapters.reclaimer import Reclaimer
 from skep.worker.agent.agent import Agent
@@ -185,13 +186,14 @@ class TaskMetrics(Collector):
 
     def _running_tasks(self) -> list[TaskMachine]:
         core = self._agent.view.core
-        return [
+        running = (
             machine
             for machine in (core.tasks if core is not None else ())
             if machine.status.pid
             and machine.status.is_up
             and machine.assignment.spec.task.engine in self._usages
-        ][:TASKS_LIMIT]
+        )
+        return interleave(running, lambda machine: machine.assignment.principal.user)[:TASKS_LIMIT]
 
 
 # One scan of /proc serves all tasks in a scrape.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import TypeVar
 
@@ -42,6 +43,14 @@ class ManagerAccount(Account):
         """Count an unread response against the same limit as the user's API responses."""
         with calling_as(self._caller):
             self._service.meter.hold_response_in_task(size)
+
+    def build_response(self) -> AbstractAsyncContextManager[None]:
+        """Limit the user's concurrent reads. Call this within `charge`, which sets the caller."""
+        return self._service.meter.build_response("web UI reads")
+
+    def hold_frame(self, size: int) -> AbstractContextManager[None]:
+        """Like `hold_response`, for the duration of a block within `charge`."""
+        return self._service.meter.hold_frame(size)
 
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
         """Run `function` in a child process, because a time limit alone would not bound memory."""

@@ -318,7 +318,8 @@ class Server:
         """Handle a read request."""
         read = (await _import_module("reads")).READS[request.match_info["what"]]
         cluster = self._authenticator.cluster_for(request[USER])
-        return await _respond(read(cluster, {**request.query, "at": self._authenticator.at}))
+        async with current_account.get().build_response():
+            return await _respond(read(cluster, {**request.query, "at": self._authenticator.at}))
 
     async def _handle_change(self, request: web.Request) -> web.StreamResponse:
         """Plan or apply a change."""
@@ -400,9 +401,12 @@ def _error_response(status: int, message: str, **extra: str) -> web.Response:
 async def _send_all(
     sock: web.WebSocketResponse, next_batch: Callable[[], Awaitable[bytes]]
 ) -> None:
-    with contextlib.suppress(ConnectionError):
+    with contextlib.suppress(ConnectionError, CallError):
         while True:
-            await sock.send_str((await next_batch()).decode())
+            text = (await next_batch()).decode()
+            with current_account.get().hold_frame(len(text)):
+                await sock.send_str(text)
+    await sock.close()
 
 
 async def _send_logs(sock: web.WebSocketResponse, batches: AsyncGenerator[Lines, None]) -> None:
