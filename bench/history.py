@@ -36,7 +36,7 @@ from skep.domain.messages.history import (
     Subject,
 )
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.cluster.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.cluster.timeseries.adapters.threaded import ThreadedDatabase
 from skep.manager.cluster.timeseries.core.retention import HOUR_S
 from skep.manager.cluster.timeseries.service import GET, PERIOD_S, REPORT, TimeSeriesService
 from skep.manager.database.store.store import Store

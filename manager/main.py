@@ -44,7 +44,7 @@ from skep.manager.api.dockerapi.adapters.tls import ServerCertificate
 from skep.manager.api.webui.adapters.listener import CustomCertificates, WebUiListener
 from skep.manager.cluster.certificates.adapters.authority import AcmeAuthority
 from skep.manager.cluster.leader.bootstrap import ManagerConfig
-from skep.manager.cluster.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.cluster.timeseries.adapters.threaded import ThreadedDatabase
 from skep.manager.database.raft.core.guard import LogBroken
 from skep.manager.database.raft.core.members import Member, Members, sorted_members
 from skep.manager.database.raft.core.model import DiskFailed, RemovedFromCluster

@@ -28,7 +28,8 @@ class History(ResourceClient):
             since_s: How many seconds to go back, up to 14 days.
             step_s: Seconds between points. Must be a multiple of 5. Values of 60 or more must be a
                 multiple of 60, and values of 900 or more a multiple of 900. Ranges longer than an
-                hour require at least 900.
+                hour require at least 900. A large query is downsampled, so read the step from the
+                response.
             allow_stale: Read from the connected manager's local state, which may be out of date.
                 This works without a leader.
 
@@ -36,7 +37,7 @@ class History(ResourceClient):
             The series and annotations; see `skep.domain.messages.history`.
 
         Raises:
-            InvalidArgument: The range or step is invalid, or there are too many points or names.
+            InvalidArgument: The range or step is invalid, or the query is too large for any step.
         """
         request = GetHistoryRequest(
             scope=kind, names=names, since_s=since_s, step_s=step_s, allow_stale=allow_stale

@@ -8,49 +8,39 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from functools import partial
 
 from skep.api import codec
 from skep.domain.base import SECOND_NS
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import (
-    LATENCY_BOUNDS_S,
-    MEASURES,
-    REQUEST_SUBJECTS,
     STEP_S,
     Annotation,
     FollowHistoryRequest,
     FollowHistoryResponse,
     GetHistoryRequest,
-    GetHistoryResponse,
     HistoryReport,
     HistoryReportResponse,
-    HistoryScope,
     SampleBatch,
-    Series,
-    Subject,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
-from skep.errors import CallError, Code, invalid_field
+from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.timeseries.core.annotations import CRASH, annotation_for
 from skep.manager.cluster.timeseries.core.backlog import Backlog
 from skep.manager.cluster.timeseries.core.minutes import MINUTE_S, MinuteBuffer
-from skep.manager.cluster.timeseries.core.quantiles import quantile
 from skep.manager.cluster.timeseries.core.retention import (
     HOUR_S,
     QUARTER_S,
-    RETENTION_S,
-    SUBJECTS,
-    RangeQuery,
-    Table,
     TimeSeriesStorage,
 )
+from skep.manager.cluster.timeseries.queries import Queries, find_node_name
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
-from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.identity.meter import UserMeter
+from skep.manager.orchestration.services.metric_accounts import find_account
 from skep.manager.workloads.authorization.core.redaction import Redactor
 from skep.runtime.env import CallHandler, Env
 
@@ -61,18 +51,16 @@ FOLLOW = "skep.v1.Managers/FollowHistory"
 GET = "skep.v1.Control/GetHistory"
 PERIOD_S = 10.0
 FIRST_PERIOD_S = 0.5
-# Samples from all nodes have arrived after this delay.
-LAG_S = 12
-# Routers report each sample at once, so it reaches the leader within this time.
-REQUESTS_DELAY_S = 2
 CALL_DEADLINE_S = 5.0
 # A node's clock can be off by any amount. Smaller differences are attributed to network latency.
 SKEW_S = 2
 # Fits a report with the maximum number of samples of the largest kind, with long names.
 REPORT_LIMIT_BYTES = 3 * 1024**2
 NAME_LIMIT = 300
-POINTS_LIMIT = 1500
-NAMES_LIMIT = 1000
+# Annotations of each kind that an account can add in an hour. They share the file with the samples.
+ACCOUNT_ANNOTATIONS_LIMIT = 500
+# Nodes may report the series of a service that no longer exists, whoever owned it.
+_REMOVED_ACCOUNT = "(removed services)"
 
 
 class TimeSeriesService:
@@ -82,20 +70,24 @@ class TimeSeriesService:
     queries fail.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         env: Env,
         store: Store,
         leader: LeaderClient,
         address: str,
         disk: TimeSeriesStorage | None,
+        meter: UserMeter | None = None,
     ) -> None:
         self._env = env
         self._store = store
         self._leader = leader
         self._address = address
         self._disk = disk
-        self._minutes = MinuteBuffer()
+        self._minutes = MinuteBuffer(self._find_account)
+        self._queries = Queries(env, store, leader, self._minutes, meter or UserMeter(env))
+        self._mark_counts: Counter[tuple[str, str]] = Counter()
+        self._mark_hour = 0
         self._marks: list[Annotation] = []
         self._backlog = Backlog(env.ids.new_id())
         self.is_open = asyncio.Event()
@@ -205,8 +197,9 @@ class TimeSeriesService:
         return response.has_more
 
     def _on_commit(self, changes: list[Change]) -> None:
+        name_node = partial(find_node_name, self._store)
         for change in changes:
-            mark = annotation_for(change.old, change.row, self._now_s(), self._node_name)
+            mark = annotation_for(change.old, change.row, self._now_s(), name_node)
             if mark is None:
                 continue
             # A crash-looping service gets only one annotation per `PERIOD_S`.
@@ -214,74 +207,28 @@ class TimeSeriesService:
                 (recent.kind, recent.service, recent.node) == (CRASH, mark.service, mark.node)
                 for recent in self._marks[-20:]
             ):
-                self._marks.append(mark)
+                self._add_mark(mark)
 
-    def _node_name(self, node_id: str) -> str:
-        node = self._store.tables.get(Node, node_id)
-        return node_id if node is None else node.name
+    def _add_mark(self, mark: Annotation) -> None:
+        if self._mark_hour != mark.at_s // HOUR_S:
+            self._mark_hour = mark.at_s // HOUR_S
+            self._mark_counts.clear()
+        if account := mark.service and self._find_account(mark.service):
+            self._mark_counts[account, mark.kind] += 1
+        if self._mark_counts[account, mark.kind] <= ACCOUNT_ANNOTATIONS_LIMIT:
+            self._marks.append(mark)
 
-    # ----------------------------------------------------------------------------------- queries
+    def _find_account(self, service_name: str) -> str:
+        view = self._store.tables
+        service = view.named(Service, service_name)
+        return _REMOVED_ACCOUNT if service is None else find_account(view, service)
 
     async def _get(self, data: bytes) -> bytes:
         request = codec.decode(GetHistoryRequest, data)
         if self._disk is None:
             raise CallError(Code.UNAVAILABLE, "metrics history is not available on this manager")
-        step_s, count = _validate_query(request)
-        is_prompt = self._leader.is_leader and SUBJECTS[request.scope] in REQUEST_SUBJECTS
-        # The last sample of a step is taken `STEP_S` before the step ends.
-        lag_s = REQUESTS_DELAY_S - STEP_S if is_prompt else LAG_S
-        first_at_s = ((self._now_s() - lag_s) // step_s - count) * step_s
-        names = self._storage_names(request)
-        scope = HistoryScope.SERVICES if request.scope is HistoryScope.STACKS else request.scope
-        query, table = RangeQuery(scope, names, first_at_s, count, step_s), Table()
-        if names or not request.names:
-            table = await self._disk.read(query, tuple(self._minutes.all()))
-        if request.scope is HistoryScope.STACKS:
-            table = self._sum_by_stack(table)
-        if request.scope is HistoryScope.NODES:
-            table = {self._node_name(name): columns for name, columns in table.items()}
-        marks = await self._disk.marks(first_at_s)
-        requested = set(request.names) | set(names)
-        marks = tuple(
-            mark
-            for mark in (*marks, *self._marks)
-            if not requested
-            or mark.service in requested
-            or mark.node in requested
-            or any(name.startswith(f"{mark.service}.") for name in requested if mark.service)
-        )
-        curves = tuple(_build_series(SUBJECTS[scope], table))
-        response = GetHistoryResponse(
-            first_at_s=first_at_s, step_s=step_s, series=curves, annotations=marks
-        )
+        response = await self._queries.run(self._disk, request, self._marks)
         return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
-
-    def _storage_names(self, request: GetHistoryRequest) -> tuple[str, ...]:
-        """Translate the requested names to the names used in the database."""
-        view = self._store.tables
-        if request.scope is HistoryScope.NODES:
-            return tuple(row.id for row in view.all(Node) if {row.id, row.name} & {*request.names})
-        if request.scope is HistoryScope.STACKS and request.names:
-            services = view.all(Service)
-            return tuple(row.name for row in services if stack_name(view, row) in request.names)
-        return request.names
-
-    def _sum_by_stack(self, table: Table) -> Table:
-        view, totals = self._store.tables, Table()
-        for name, columns in table.items():
-            stack = stack_name(view, view.named(Service, name))
-            if not stack:
-                continue
-            old = totals.get(stack)
-            totals[stack] = columns if old is None else _add_columns(old, columns)
-        return totals
-
-
-def _add_columns(left: Sequence[list[float]], right: Sequence[list[float]]) -> list[list[float]]:
-    return [
-        [b if a != a else a if b != b else a + b for a, b in zip(old, new, strict=True)]
-        for old, new in zip(left, right, strict=True)
-    ]
 
 
 def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, ...]:
@@ -299,44 +246,3 @@ def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, 
         if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
             batches.append(SampleBatch(at_s=at_s // STEP_S * STEP_S, samples=samples))
     return tuple(batches)
-
-
-def _validate_query(request: GetHistoryRequest) -> tuple[int, int]:
-    """Return the step size and the number of steps, or raise Rejected if they are invalid."""
-    step_s, since_s = request.step_s, request.since_s
-    if not 0 < since_s <= RETENTION_S:
-        raise invalid_field(
-            "since_s", f"must be between 1 and {RETENTION_S}; metrics are retained for 14 days"
-        )
-    resolution_s = STEP_S if step_s < MINUTE_S else MINUTE_S if step_s < QUARTER_S else QUARTER_S
-    if step_s <= 0 or step_s % resolution_s:
-        raise invalid_field(
-            "step_s",
-            "must be a multiple of 5; from 60 up, a multiple of 60; from 900 up, a multiple of 900",
-        )
-    if step_s < QUARTER_S and since_s > HOUR_S:
-        raise invalid_field("step_s", "must be a multiple of 900 for ranges longer than one hour")
-    count = math.ceil(since_s / step_s)
-    if count > POINTS_LIMIT:
-        raise invalid_field(
-            "step_s", f"the query has {count} steps, but at most {POINTS_LIMIT} are allowed"
-        )
-    if len(request.names) > NAMES_LIMIT:
-        raise invalid_field("names", f"at most {NAMES_LIMIT} names are allowed")
-    return step_s, count
-
-
-def _build_series(subject: Subject, table: Table) -> Iterable[Series]:
-    for name, columns in sorted(table.items()):
-        measures = list(zip(MEASURES[subject], columns, strict=True))
-        if subject in REQUEST_SUBJECTS:
-            counts = [column for _, column in measures[2:]]
-            histograms = list(zip(*counts, strict=True))
-            measures = measures[:2]
-            for fraction in (0.5, 0.99):
-                points = [
-                    quantile(histogram, LATENCY_BOUNDS_S, fraction) for histogram in histograms
-                ]
-                measures.append((f"p{fraction * 100:g}", points))
-        for measure, points in measures:
-            yield Series(name=name, measure=measure, points=tuple(points))

@@ -148,7 +148,7 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     step_s: int = 60
     """Seconds between points. Must be a multiple of 5. Values of 60 or more must be a multiple of
     60, and values of 900 or more a multiple of 900. Ranges longer than one hour require at least
-    900.
+    900. A query with more than 250,000 points, or that reads too many samples, gets a longer step.
     """
     allow_stale: bool = False
 
@@ -183,5 +183,6 @@ class GetHistoryResponse(Struct, frozen=True, kw_only=True):
 
     first_at_s: int
     step_s: int
+    """Seconds between points. It is longer than requested if the query was downsampled."""
     series: tuple[Series, ...] = ()
     annotations: tuple[Annotation, ...] = ()

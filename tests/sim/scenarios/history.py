@@ -18,7 +18,8 @@ from skep.domain.rows.nodes import NodeDescription
 from skep.manager.cluster.timeseries.adapters.database import Database
 from skep.manager.cluster.timeseries.core.minutes import Minute
 from skep.manager.cluster.timeseries.core.retention import RangeQuery, Table
-from skep.manager.cluster.timeseries.service import LAG_S, PERIOD_S
+from skep.manager.cluster.timeseries.queries import LAG_S
+from skep.manager.cluster.timeseries.service import PERIOD_S
 from skep.runtime.env import Env
 from skep.worker.adapters.recorder import MIN_BATCHES_PER_REPORT, Recorder
 from skep.worker.agent.agent import Agent
@@ -48,11 +49,14 @@ class MemoryDisk:
     async def downsample(self, now_s: int) -> None:
         self.database.downsample(now_s)
 
+    async def fit(self, query: RangeQuery, recent: Sequence[Minute]) -> RangeQuery | None:
+        return self.database.fit(query, recent)
+
     async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
         return self.database.read(query, recent)
 
-    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
-        return self.database.marks(since_s)
+    async def marks(self, since_s: int, names: Sequence[str]) -> tuple[Annotation, ...]:
+        return self.database.marks(since_s, names)
 
     async def close(self) -> None: ...
 

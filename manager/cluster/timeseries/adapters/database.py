@@ -10,26 +10,25 @@ Tables:
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
 import contextlib
+import json
 import logging
-import math
 import sqlite3
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryScope, Subject
+from skep.manager.cluster.timeseries.core import downsampling
 from skep.manager.cluster.timeseries.core.minutes import (
     MINUTE_S,
-    POINTS,
     Minute,
     SeriesKey,
     merge_points,
 )
 from skep.manager.cluster.timeseries.core.retention import (
+    ANNOTATIONS_LIMIT,
     HOUR_S,
     QUARTER_S,
     RETENTION_S,
@@ -38,10 +37,9 @@ from skep.manager.cluster.timeseries.core.retention import (
     Table,
     series_name,
 )
+from skep.manager.cluster.timeseries.core.tables import TableBuilder
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 # Enough for about 2,000 tasks for 14 days. Beyond that, the oldest data is dropped early.
 SIZE_LIMIT_BYTES = 512 * 1024 * 1024
@@ -72,6 +70,7 @@ _SERVICE_TOTAL = "service"
 """The subject of the precomputed totals of a service's tasks. Summing them per query takes 100 ms
 or more.
 """
+_NAMES = "(SELECT value FROM json_each(?))"
 # The SQL expression for a series' name, by query scope.
 _NAME_EXPRESSIONS = {
     HistoryScope.SERVICES: "service",
@@ -95,47 +94,6 @@ class _Row(NamedTuple):
     points: array[float]
     averages: list[float]
     previous_averages: list[float]
-
-
-class ThreadedDatabase:
-    """A `TimeSeriesStorage` that runs the SQLite database in a dedicated thread."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._thread = concurrent.futures.ThreadPoolExecutor(1, "history")
-        self._database: Database | None = None
-
-    async def open(self) -> None:
-        self._database = await self._run_in_thread(lambda: Database(self._path))
-
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
-        await self._run_in_thread(lambda: self._opened.write(minutes, marks))
-
-    async def downsample(self, now_s: int) -> None:
-        await self._run_in_thread(lambda: self._opened.downsample(now_s))
-
-    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
-        return await self._run_in_thread(lambda: self._opened.read(query, recent))
-
-    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
-        return await self._run_in_thread(lambda: self._opened.marks(since_s))
-
-    async def close(self) -> None:
-        if self._database is not None:
-            await self._run_in_thread(self._database.close)
-        self._thread.shutdown(wait=False)
-
-    @property
-    def _opened(self) -> Database:
-        if self._database is None:
-            raise OSError(f"{self._path} is not open")
-        return self._database
-
-    async def _run_in_thread(self, work: Callable[[], T]) -> T:
-        try:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
-        except sqlite3.Error as error:
-            raise OSError(f"{self._path}: {error}") from error
 
 
 class Database:
@@ -284,32 +242,51 @@ class Database:
 
     # --------------------------------------------------------------------------------- reading
 
+    def fit(self, query: RangeQuery, recent: Iterable[Minute] = ()) -> RangeQuery | None:
+        """Return the query with the shortest step that is within the limits, if there is one."""
+        recent_names = {name for name, _ in _select_minutes(query, recent)}
+        names_by_tier: dict[str, int | None] = {}
+        for candidate in downsampling.list_candidates(query):
+            tier = _get_tier(candidate)
+            if tier not in names_by_tier:
+                names_by_tier[tier] = self._count_names(candidate, recent_names)
+            count = names_by_tier[tier]
+            if count is not None and count <= downsampling.get_names_limit(candidate):
+                return candidate
+        return None
+
+    def _count_names(self, query: RangeQuery, recent_names: set[str]) -> int | None:
+        """Count the objects in a query's result. Return None if it would read too many rows."""
+        where, values = _select_series(query)
+        names, remaining = set(recent_names), downsampling.get_rows_limit(query)
+        rows = self._db.execute(
+            f"SELECT {_NAME_EXPRESSIONS[query.scope]}, (SELECT count(*) FROM {_get_tier(query)} "
+            f"WHERE series = id AND at >= ? AND at < ?) FROM series WHERE {where}",
+            (*_get_span(query), *values),
+        )
+        with contextlib.closing(rows):
+            for name, count in rows:
+                if count:
+                    names.add(name)
+                    remaining -= count
+                    if remaining < 0:
+                        return None
+        return len(names)
+
     def read(self, query: RangeQuery, recent: Iterable[Minute] = ()) -> Table:
         """Run a range query, including the `recent` minutes that are not on disk yet."""
-        scope, names, first_at_s, count, step_s = query
-        table = _TableBuilder(len(MEASURES[SUBJECTS[scope]]), first_at_s, count, step_s)
-        where, values = f"subject = '{SUBJECTS[scope].value}'", list[str]()
-        if names:
-            placeholders = ", ".join("?" * len(names))
-            where += f" AND ({_NAME_EXPRESSIONS[scope]} IN ({placeholders})"
-            values += names
-            if SUBJECTS[scope] not in (Subject.TASK, Subject.NODE):
-                where += f" OR service IN ({placeholders})"
-                values += names
-            where += ")"
-        span = (first_at_s, first_at_s + count * step_s)
+        scope, _, first_at_s, count, step_s = query
+        table = TableBuilder(len(MEASURES[SUBJECTS[scope]]), first_at_s, count, step_s)
+        (where, values), span, tier = _select_series(query), _get_span(query), _get_tier(query)
         if step_s < MINUTE_S:
             rows = self._db.execute(
                 f"SELECT {_NAME_EXPRESSIONS[scope]}, at, points FROM series JOIN points ON series "
                 f"= id WHERE {where} AND at >= ? AND at < ?",
-                (*values, span[0] - MINUTE_S + STEP_S, span[1]),
+                (*values, *span),
             )
             for name, at_s, points in rows:
                 table.add_points(name, at_s, _decode_points(points))
         else:
-            if scope is HistoryScope.SERVICES:
-                where = where.replace(f"'{Subject.TASK.value}'", f"'{_SERVICE_TOTAL}'", 1)
-            tier = "minutes" if step_s < QUARTER_S else "quarters"
             tier_step_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
             # Grouping dominates the query time, and is unnecessary when the step equals the tier's
             # resolution.
@@ -325,78 +302,64 @@ class Database:
             )
             for row in rows:
                 table.add(row[0], row[1], row[2:])
-        for minute in recent:
-            if minute.at_s >= span[1]:
-                continue
-            name = series_name(scope, minute.series)
-            is_named = not names or name in names or minute.series.service in names
-            if minute.series.subject is SUBJECTS[scope] and is_named:
-                if step_s < MINUTE_S:
-                    table.add_points(name, minute.at_s, minute.points)
-                else:
-                    index = (minute.at_s - first_at_s) // step_s
-                    table.add(
-                        name, index, [average * MINUTE_S / step_s for average in minute.averages()]
-                    )
+        for name, minute in _select_minutes(query, recent):
+            if step_s < MINUTE_S:
+                table.add_points(name, minute.at_s, minute.points)
+            else:
+                index = (minute.at_s - first_at_s) // step_s
+                table.add(name, index, [value * MINUTE_S / step_s for value in minute.averages()])
         return table.columns()
 
-    def marks(self, since_s: int) -> tuple[Annotation, ...]:
-        """Return the annotations since the given time, oldest first."""
+    def marks(self, since_s: int, names: Sequence[str] = ()) -> tuple[Annotation, ...]:
+        """Return the latest annotations of these services and nodes, or of all, oldest first."""
+        is_named = f"service IN {_NAMES} OR node IN {_NAMES}"
         rows = self._db.execute(
-            "SELECT at, what, text, service, node, revision FROM marks WHERE at >= ? ORDER BY at",
-            (since_s,),
-        )
+            "SELECT at, what, text, service, node, revision FROM marks WHERE at >= ? "
+            f"AND (? OR {is_named}) ORDER BY at DESC, rowid DESC LIMIT {ANNOTATIONS_LIMIT}",
+            (since_s, not names, *[json.dumps(names)] * 2),
+        ).fetchall()
         return tuple(
             Annotation(at_s=at, kind=what, text=text, service=service, node=node, revision=revision)
-            for at, what, text, service, node, revision in rows
+            for at, what, text, service, node, revision in reversed(rows)
         )
 
 
-class _TableBuilder:
-    """Accumulates a result table, summing points with the same name and time."""
-
-    def __init__(self, width: int, first_at_s: int, count: int, step_s: int) -> None:
-        self.width = width
-        self._steps: dict[str, list[Sequence[float | None]]] = {}
-        self._unknown = (None,) * width
-        self._first_s, self._count, self._step_s = first_at_s, count, step_s
-
-    def add(self, name: str, index: int, values: Sequence[float | None]) -> None:
-        """Add the values for one step. Missing values are None or NaN."""
-        if not 0 <= index < self._count:
-            return
-        steps = self._steps.get(name)
-        if steps is None:
-            steps = self._steps[name] = [self._unknown] * self._count
-        if steps[index] is not self._unknown:
-            values = list(map(_sum, steps[index], values))
-        steps[index] = values
-
-    def columns(self) -> Table:
-        """Return the points of each measure, keyed by name."""
-        return {
-            name: [
-                [math.nan if value is None else value for value in column]
-                for column in zip(*steps, strict=True)
-            ]
-            for name, steps in self._steps.items()
-        }
-
-    def add_points(self, name: str, at_s: int, points: Sequence[float]) -> None:
-        """Add all data points from one minute."""
-        weight = STEP_S / self._step_s
-        for number in range(POINTS):
-            values = points[number * self.width : (number + 1) * self.width]
-            if values[0] == values[0]:
-                index = (at_s + number * STEP_S - self._first_s) // self._step_s
-                self.add(name, index, [value * weight for value in values])
+def _get_tier(query: RangeQuery) -> str:
+    """Return the table that has the resolution that a query needs."""
+    if query.step_s < MINUTE_S:
+        return "points"
+    return "minutes" if query.step_s < QUARTER_S else "quarters"
 
 
-def _sum(left: float | None, right: float | None) -> float | None:
-    """Add two values, ignoring None and NaN."""
-    if left is None or math.isnan(left):
-        return right
-    return left if right is None or math.isnan(right) else left + right
+def _get_span(query: RangeQuery) -> tuple[int, int]:
+    """Return the range of times of the rows that a query reads. A raw row covers a minute."""
+    lead_s = MINUTE_S - STEP_S if query.step_s < MINUTE_S else 0
+    return query.first_at_s - lead_s, query.first_at_s + query.steps * query.step_s
+
+
+def _select_series(query: RangeQuery) -> tuple[str, list[str]]:
+    """Return the SQL condition for the series of a query, and its parameters."""
+    subject = SUBJECTS[query.scope]
+    has_totals = query.scope is HistoryScope.SERVICES and query.step_s >= MINUTE_S
+    where = f"subject = '{_SERVICE_TOTAL if has_totals else subject.value}'"
+    if not query.names:
+        return where, []
+    columns = [_NAME_EXPRESSIONS[query.scope]]
+    if subject not in (Subject.TASK, Subject.NODE):
+        columns.append("service")
+    is_named = " OR ".join(f"{column} IN {_NAMES}" for column in columns)
+    return f"{where} AND ({is_named})", [json.dumps(query.names)] * len(columns)
+
+
+def _select_minutes(query: RangeQuery, minutes: Iterable[Minute]) -> Iterator[tuple[str, Minute]]:
+    """Yield the unwritten minutes that a query covers, with the names of their objects."""
+    names, subject = set(query.names), SUBJECTS[query.scope]
+    end_s = query.first_at_s + query.steps * query.step_s
+    for minute in minutes:
+        if minute.series.subject is subject and query.first_at_s - MINUTE_S < minute.at_s < end_s:
+            name = series_name(query.scope, minute.series)
+            if not names or name in names or minute.series.service in names:
+                yield name, minute
 
 
 def _padded(values: Sequence[float]) -> list[float | None]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from skep.domain.messages.history import (
@@ -25,12 +25,13 @@ POINTS = MINUTE_S // STEP_S
 # Nodes report every ten seconds.
 LATE_S = 30
 # Maximum number of series that one node can report within `SERIES_PERIOD_S`. Each series costs
-# memory, rows on disk, and time in every query.
+# memory, rows on disk, and time in every query. An account gets another series only while more
+# are free than it already has.
 SERIES_LIMITS: Mapping[Subject, int] = {
     Subject.TASK: 5000,
     Subject.NODE: 1,
     Subject.PORT: 2000,
-    Subject.HOST: 1000,
+    Subject.HOST: 2000,
     Subject.PROTOCOL: 2000,
     Subject.REVISION: 1000,
 }
@@ -72,9 +73,14 @@ class Minute(NamedTuple):
 
 
 class MinuteBuffer:
-    """A buffer of per-minute samples that have not been written to disk yet."""
+    """A buffer of per-minute samples that have not been written to disk yet.
 
-    def __init__(self) -> None:
+    `find_account` returns the account of a service's name, or "" if it has no limits.
+    """
+
+    def __init__(self, find_account: Callable[[str], str] = lambda service: "") -> None:
+        self._find_account = find_account
+        self._series_by_account: Counter[tuple[str, Subject, str]] = Counter()
         self._points: dict[tuple[int, SeriesKey], array[float]] = {}
         self._minutes_by_node: Counter[str] = Counter()
         self._series: defaultdict[tuple[str, Subject], set[SeriesKey]] = defaultdict(set)
@@ -99,14 +105,23 @@ class MinuteBuffer:
         key, index = (at_s // MINUTE_S * MINUTE_S, series), at_s % MINUTE_S // STEP_S
         points = self._points.get(key)
         if points is None:
-            node_series = self._series[node, subject]
-            is_full = len(node_series) >= SERIES_LIMITS[subject] and series not in node_series
-            if is_full or self._minutes_by_node[node] >= MINUTES_LIMIT:
+            if self._minutes_by_node[node] >= MINUTES_LIMIT or not self._admit(subject, series):
                 return False
-            node_series.add(series)
             self._minutes_by_node[node] += 1
             points = self._points[key] = empty_points(width)
         points[index * width : (index + 1) * width] = array("f", sample.values)
+        return True
+
+    def _admit(self, subject: Subject, series: SeriesKey) -> bool:
+        """Count a series toward the limits of its node and account. Return whether it fits."""
+        known = self._series[series.node, subject]
+        if series not in known:
+            account = self._find_account(series.service) if series.service else ""
+            key = series.node, subject, account
+            if SERIES_LIMITS[subject] - len(known) <= self._series_by_account[key]:
+                return False
+            known.add(series)
+            self._series_by_account[key] += bool(account)
         return True
 
     def pop_complete(self, now_s: int) -> list[Minute]:
@@ -114,6 +129,7 @@ class MinuteBuffer:
         if self._period != now_s // SERIES_PERIOD_S:
             self._period = now_s // SERIES_PERIOD_S
             self._series.clear()
+            self._series_by_account.clear()
         complete = [key for key in self._points if key[0] + MINUTE_S + LATE_S <= now_s]
         self._minutes_by_node -= Counter(series.node for _, series in complete)
         return [Minute(key[1], key[0], self._points.pop(key)) for key in complete]

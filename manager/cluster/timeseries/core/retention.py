@@ -12,6 +12,8 @@ HOUR_S = 3600
 QUARTER_S = 900
 RETENTION_S = 14 * 24 * HOUR_S
 """Retention of the 15-minute averages. Finer resolutions are retained for an hour."""
+ANNOTATIONS_LIMIT = 2000
+"""Maximum number of annotations in a response."""
 SUBJECTS: Mapping[HistoryScope, Subject] = {
     HistoryScope.STACKS: Subject.TASK,
     HistoryScope.SERVICES: Subject.TASK,
@@ -68,11 +70,14 @@ class TimeSeriesStorage(Protocol):
     async def downsample(self, now_s: int) -> None:
         """Write the last hour's 15-minute averages and delete expired data."""
 
+    async def fit(self, query: RangeQuery, recent: Sequence[Minute]) -> RangeQuery | None:
+        """Return the query with the shortest step that is within the limits, if there is one."""
+
     async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
         """Run a range query, including the `recent` minutes that are not written yet."""
 
-    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
-        """Return the annotations since the given time, oldest first."""
+    async def marks(self, since_s: int, names: Sequence[str]) -> tuple[Annotation, ...]:
+        """Return the latest annotations of these services and nodes, or of all, oldest first."""
 
     async def close(self) -> None:
         """Close the storage."""

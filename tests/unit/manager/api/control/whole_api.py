@@ -86,10 +86,13 @@ class HistoryInMemory:
     def __init__(self) -> None:
         self.stored: list[Annotation] = []
 
+    async def fit(self, query: object, recent: object) -> object:
+        return query
+
     async def read(self, query: object, recent: object) -> dict[str, Any]:
         return {}
 
-    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
+    async def marks(self, since_s: int, names: object) -> tuple[Annotation, ...]:
         return tuple(self.stored)
 
 

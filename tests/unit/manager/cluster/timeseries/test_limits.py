@@ -22,14 +22,16 @@ from skep.manager.cluster.timeseries.core.minutes import (
     SERIES_PERIOD_S,
     MinuteBuffer,
 )
-from skep.worker.adapters.recorder import select_batch
+from skep.worker.adapters.recorder import READINGS_LIMIT, select_batch, select_samples
 
 VALUES = (0.0,) * len(MEASURES[Subject.HOST])
 
 
-def hosts(at_s: int, count: int, prefix: str = "") -> SampleBatch:
+def hosts(at_s: int, count: int, prefix: str = "", service: str = "") -> SampleBatch:
     names = (f"{prefix}{number}" for number in range(count))
-    samples = (Sample(subject=Subject.HOST, values=VALUES, name=name) for name in names)
+    samples = (
+        Sample(subject=Subject.HOST, values=VALUES, service=service, name=name) for name in names
+    )
     return SampleBatch(at_s=at_s, samples=tuple(samples))
 
 
@@ -56,6 +58,21 @@ def test_a_node_has_a_limited_number_of_series_per_period() -> None:
     assert count_samples(buffer.ingest("n2", [hosts(120, 5, "new")])) == 5
     buffer.pop_complete(SERIES_PERIOD_S)
     assert count_samples(buffer.ingest("n1", [hosts(SERIES_PERIOD_S, 5, "new")])) == 5
+
+
+def test_an_account_leaves_series_for_the_others() -> None:
+    buffer, limit = MinuteBuffer(lambda service: service), SERIES_LIMITS[Subject.HOST]
+    assert count_samples(buffer.ingest("n1", [hosts(0, limit, service="dora")])) == limit // 2
+    assert count_samples(buffer.ingest("n1", [hosts(0, limit, service="eve")])) == limit // 4
+    assert count_samples(buffer.ingest("n1", [hosts(0, limit)])) == limit // 4
+
+
+def test_the_ports_of_one_service_do_not_displace_other_samples() -> None:
+    ports = [Sample(subject=Subject.PORT, values=(), service="dora")] * READINGS_LIMIT
+    others = (Sample(subject=Subject.PORT, values=(), service="eve"), *hosts(0, 3).samples)
+    selected = select_samples((*ports, *others))
+    assert len(selected) == READINGS_LIMIT
+    assert {*others} <= {*selected}
 
 
 def test_a_node_has_a_limited_number_of_minutes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:

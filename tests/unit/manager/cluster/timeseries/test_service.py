@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -32,12 +33,15 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.cluster.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.cluster.timeseries import service as timeseries
+from skep.manager.cluster.timeseries.adapters.database import Database
+from skep.manager.cluster.timeseries.adapters.threaded import ThreadedDatabase
+from skep.manager.cluster.timeseries.core import downsampling
 from skep.manager.cluster.timeseries.core.annotations import annotation_for
 from skep.manager.cluster.timeseries.core.quantiles import quantile
+from skep.manager.cluster.timeseries.queries import LAG_S
 from skep.manager.cluster.timeseries.service import (
     GET,
-    LAG_S,
     REPORT,
     REPORT_LIMIT_BYTES,
     TimeSeriesService,
@@ -60,10 +64,12 @@ class Manager:
         self.history = TimeSeriesService(env, self.store, self.leader, "m1", disk)
         self.calls = self.history.handlers()
 
-    async def report(self, node_id: str, *samples: Sample, ahead_s: int = 0) -> None:
-        """Send a node's report for the last complete sampling step."""
+    async def report(
+        self, node_id: str, *samples: Sample, ahead_s: int = 0, age_s: int = 0
+    ) -> None:
+        """Send a node's report for the last complete sampling step, or `age_s` earlier."""
         now_s = self.env.wall() // SECOND_NS + ahead_s
-        at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
+        at_s = (now_s - LAG_S - age_s) // STEP_S * STEP_S - STEP_S
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         batch = SampleBatch(at_s=at_s, samples=tuple(samples))
@@ -259,3 +265,47 @@ def test_requests_by_protocol_and_revision_are_stored_and_recent(tmp_path: Path)
             assert response.first_at_s + (len(requests.points) - 1) * STEP_S > now_s - 7
 
     run(tmp_path, report, query)
+
+
+def test_a_large_query_is_downsampled_or_rejected_before_it_is_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def report(manager: Manager) -> None:
+        await manager.report(
+            "n1", *(task_sample("web", str(slot), 1.0) for slot in range(10)), age_s=300
+        )
+
+    async def query(manager: Manager) -> None:
+        monkeypatch.setattr(downsampling, "POINTS_LIMIT", 10 * 7 * 60)
+        assert (await manager.query(HistoryScope.TASKS, "web.1", since_s=1800)).step_s == 5
+        response = await manager.query(HistoryScope.TASKS, since_s=600)
+        assert (response.step_s, len(response.series[0].points)) == (10, 60)
+        # A single result can be the sum of many rows.
+        monkeypatch.setattr(downsampling, "RAW_ROWS_LIMIT", 9)
+        assert (await manager.query(HistoryScope.SERVICES, since_s=600)).step_s == 60
+        monkeypatch.setattr(downsampling, "POINTS_LIMIT", 1)
+        monkeypatch.delattr(Database, "read")
+        await report(manager)
+        with pytest.raises(Rejected, match="select fewer objects"):
+            await manager.query(HistoryScope.TASKS, since_s=600)
+
+    run(tmp_path, report, query)
+
+
+def test_an_account_has_a_limited_number_of_annotations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timeseries, "ACCOUNT_ANNOTATIONS_LIMIT", 2)
+    # The limit applies to each period.
+    monkeypatch.setattr(timeseries, "HOUR_S", 1 << 40)
+
+    async def body(manager: Manager) -> None:
+        def write(tx: Any) -> None:
+            for owner, number in itertools.product(("dora", "eve", ""), range(3)):
+                tx.create(service(f"{owner}{number}", f"{owner}{number}", owner=owner))
+
+        await manager.store.update(write)
+        marks = (await manager.query(HistoryScope.SERVICES)).annotations
+        assert [mark.service for mark in marks] == ["dora0", "dora1", "eve0", "eve1", "0", "1", "2"]
+
+    run(tmp_path, body)
