@@ -52,6 +52,7 @@ from skep.manager.orchestration.endpoints import service as endpoints
 from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.manager.orchestration.identity.authorizer import Authorizer
 from skep.manager.orchestration.identity.meter import UserMeter
+from skep.manager.orchestration.identity.responses import bound_handler
 from skep.manager.server.autolock import Autolock, no_identity
 from skep.manager.server.optional import list_optional_children, serve_archive
 from skep.manager.server.tables import TableHandler
@@ -127,7 +128,10 @@ class ManagerNode:
         self.components.delete_volume_files = self._volumes.delete
         self.components.list_optional_children = partial(list_optional_children, self._execs)
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
-        self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
+        self._meter = UserMeter(env)
+        self._history = TimeSeriesService(
+            env, self.store, self.leader, me.control_address, history, self._meter
+        )
         self._sizes = sizes
         # These actors are created once, because they hold no state that a restart would fix.
         children = (
@@ -258,7 +262,7 @@ class ManagerNode:
         """Return the RPC service with all of this manager's unary and stream handlers."""
         env, store, leader, config = self._env, self.store, self.leader, self.config
         note, authorize = self._audit.record, self._authorizer.authorize
-        meter, guard = UserMeter(env), self._authorizer.guard
+        meter, guard = self._meter, self._authorizer.guard
         preflight = Preflight(
             env, store, self.raft, self.endpoints, leader, self._me.control_address
         )
@@ -283,6 +287,7 @@ class ManagerNode:
             **self._status.handlers(),
             **TableHandler(env, store, lambda: self._served, self._me.control_address).handlers(),
         }
+        handlers = {name: bound_handler(meter, name, handle) for name, handle in handlers.items()}
         execs = self._execs
         streams = {
             CALLS: lambda stream: CallStream(env, handlers, authorize, stream, meter).run(),

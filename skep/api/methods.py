@@ -4,9 +4,9 @@ To add a user-facing method such as RestartTask:
 
 1. Add a row here. Define the messages as structs in `skep.domain`, and run `make api` to
    regenerate proto/skep/v1 for clients in other languages.
-2. Declare who can call it in `skep.manager.orchestration.identity.permissions`. A write that
-   deployers can call must also declare its target in
-   `skep.manager.workloads.authorization.core.targets`.
+2. Declare who can call it in `skep.manager.orchestration.identity.permissions`, and what bounds its
+   response in `skep.manager.orchestration.identity.responses`. A write that deployers can call must
+   also declare its target in `skep.manager.workloads.authorization.core.targets`.
 3. Implement it. A write is a function such as `restart_task` in skep/manager/api/control/core/,
    registered in `skep.manager.api.control.service`. A read is a method in
    `skep.manager.api.control.reads`.

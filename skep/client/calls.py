@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from skep.api import codec
 from skep.client.env import ClientEnv
 from skep.client.errors import (
     ClientError,
+    Conflict,
     InvalidArgument,
     OutcomeUnknown,
     PermissionDenied,
@@ -24,7 +25,7 @@ from skep.client.errors import (
     Unavailable,
     from_call,
 )
-from skep.domain.base import Struct
+from skep.domain.base import Struct, replace
 from skep.domain.messages.control import (
     GetClusterRequest,
     GetClusterResponse,
@@ -47,6 +48,7 @@ DELAY_LIMIT_S = 1.0
 # managers.
 REFRESH_PERIOD_S = 60.0
 REFRESH_DEADLINE_S = 1.0
+LIST_RESTARTS = 3
 
 _NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED})
 _MAYBE_APPLIED = frozenset({Code.UNKNOWN, Code.DEADLINE_EXCEEDED})
@@ -92,9 +94,13 @@ class Caller:
     ) -> R:
         """Send a request and return the response. `deadline_s` covers all attempts.
 
+        The pages of a list are combined into one response, and each has its own deadline.
+
         Raises:
             ClientError: The request was rejected, or the deadline passed.
         """
+        if hasattr(request, "paginate"):
+            return await self._call_paged(service, method, request, response_type, deadline_s)
         attempts = _Attempts(self, deadline_s)
         return await self._call(service, method, request, response_type, attempts)
 
@@ -108,6 +114,32 @@ class Caller:
         await self.call("GetCluster", GetClusterRequest(), GetClusterResponse)
         attempts = _Attempts(self, deadline_s, limit_s=deadline_s)
         return await self._call(SERVICE, method, request, response_type, attempts)
+
+    async def _call_paged(
+        self,
+        service: str,
+        method: str,
+        request: Struct,
+        response_type: type[R],
+        deadline_s: float | None,
+    ) -> R:
+        pages: list[Any] = []
+        restarts = 0
+        while not pages or pages[-1].next_page_token:
+            token = pages[-1].next_page_token if pages else ""
+            paged, attempts = (
+                replace(request, paginate=True, page_token=token),
+                _Attempts(self, deadline_s),
+            )
+            try:
+                pages.append(await self._call(service, method, paged, response_type, attempts))
+            except Conflict as error:
+                # The token has expired, for example because there is a new leader.
+                pages, restarts = [], restarts + 1
+                if restarts > LIST_RESTARTS:
+                    raise Unavailable(f"failed to read all pages of {method}: {error}") from None
+        response: R = _combine_pages(pages)
+        return response
 
     async def _call(
         self,
@@ -271,6 +303,20 @@ class _Attempts:
             return Unavailable(reason, details | {"answered": answered, "unreachable": unreachable})
         message = f"no manager at {addresses} accepted the request within {self._budget_s:g} s"
         return Unavailable(f"{message} ({detail})" if detail else message, details)
+
+
+def _combine_pages(pages: Sequence[R]) -> R:
+    """Return the first page with the objects of all pages."""
+    if len(pages) == 1:
+        return pages[0]
+    lists: dict[str, list[Struct]] = {}
+    for page in pages:
+        for name in page.__struct_fields__:
+            items = getattr(page, name)
+            if isinstance(items, tuple) and items and isinstance(items[0], Struct):
+                lists.setdefault(name, []).extend(items)
+    combined = {name: tuple(items) for name, items in lists.items()}
+    return replace(pages[0], next_page_token="", **combined)
 
 
 def _encode_request(request: Struct) -> bytes:

@@ -836,13 +836,7 @@ class Tasks(ResourceClient):
             allow_stale=allow_stale,
             page_size=TASK_PAGE_SIZE,
         )
-        tasks: list[Task] = []
-        while True:
-            page = await self._caller.call("ListTasks", request, ListTasksResponse)
-            tasks += page.tasks
-            if not page.next_page_token:
-                return tuple(tasks)
-            request = replace(request, page_token=page.next_page_token)
+        return (await self._caller.call("ListTasks", request, ListTasksResponse)).tasks
 
     async def remove(self, ref: str) -> RemoveResponse:
         """Stop a task. Its service then replaces it.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import msgspec
 
 from skep.api import codec
@@ -17,6 +19,6 @@ def decode_request(method: str, data: bytes) -> bytes:
         raise Rejected(f"invalid request: {error}") from None
 
 
-def encode_response(method: str, data: bytes) -> bytes:
-    """Convert a MessagePack response to JSON."""
+async def encode_response(method: str, data: bytes, pause: Callable[[], Awaitable[None]]) -> bytes:
+    """Convert a MessagePack response to JSON. This is fast enough not to call `pause`."""
     return msgspec.json.encode(codec.decode(METHODS[method].response, data))

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import msgspec
+
 from skep.api import codec, descriptors, protobuf_convert
 from skep.api.methods import METHODS
-from skep.domain.base import replace
+from skep.domain.base import Struct, replace
 from skep.domain.messages.calls import METHOD as CALLS
 from skep.domain.messages.calls import Call, CallBatch, CallResponse, ResponseBatch, full_name
 from skep.errors import Code, Rejected
@@ -19,6 +21,11 @@ from skep.runtime.env import Stream
 
 Convert = Callable[[Callable[[bytes], bytes], bytes], Awaitable[bytes]]
 """A function that converts a message, subject to the caller's resource limits."""
+Pause = Callable[[], Awaitable[None]]
+"""A function that lets other work run."""
+
+# Converting this much takes a few milliseconds.
+PART_BYTES = 32 * 1024
 
 
 def prepare() -> None:
@@ -35,15 +42,40 @@ def decode_request(method: str, data: bytes) -> bytes:
     return codec.encode(protobuf_convert.decode(METHODS[method].request, data))
 
 
-def encode_response(method: str, data: bytes) -> bytes:
-    """Convert a MessagePack response to protobuf."""
-    return protobuf_convert.encode(codec.decode(METHODS[method].response, data))
+async def encode_response(method: str, data: bytes, pause: Pause) -> bytes:
+    """Convert a MessagePack response to protobuf, calling `pause` between parts of a large one."""
+    kind = METHODS[method].response
+    if len(data) <= PART_BYTES:
+        return protobuf_convert.encode(codec.decode(kind, data))
+    # Concatenating protobuf messages appends their lists.
+    values = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
+    lists = {
+        field: msgspec.msgpack.decode(values[field.name], type=list[msgspec.Raw])
+        for field in descriptors.fields(kind)
+        if field.label is descriptors.Label.REPEATED and field.name in values
+        if issubclass(field.value_type, Struct)
+    }
+    rest = msgspec.msgpack.encode({**values, **{field.name: () for field in lists}})
+    output = bytearray(protobuf_convert.encode(codec.decode(kind, rest)))
+    for field, items in lists.items():
+        part, size_bytes = descriptors.message_type(kind)(), 0
+        for item in items:
+            value: Struct = msgspec.msgpack.decode(item, type=field.value_type)
+            getattr(part, field.name).append(protobuf_convert.to_wire(value))
+            size_bytes += len(item)
+            if size_bytes >= PART_BYTES:
+                output += part.SerializeToString()
+                part, size_bytes = descriptors.message_type(kind)(), 0
+                await pause()
+        output += part.SerializeToString()
+    return bytes(output)
 
 
 class ProtobufStream:
     """A `skep.runtime.env.Stream` that converts a protobuf client's frames for the handler."""
 
-    def __init__(self, stream: Stream, method: str, convert: Convert) -> None:
+    def __init__(self, stream: Stream, method: str, convert: Convert, pause: Pause) -> None:
+        self._pause = pause
         self._convert = convert
         self.peer, self.certificate = stream.peer, stream.certificate
         self._stream = stream
@@ -52,8 +84,8 @@ class ProtobufStream:
 
     async def send(self, frame: bytes) -> None:
         if self._calls is not None:
-            frame = self._calls.convert_responses(frame)
-        await self._stream.send(encode_response(self._method, frame))
+            frame = await self._calls.convert_responses(frame, self._pause)
+        await self._stream.send(await encode_response(self._method, frame, self._pause))
 
     async def receive(self) -> bytes | None:
         """Receive and convert a frame, like `Stream.receive`. Raise Rejected if it is invalid."""
@@ -90,18 +122,16 @@ class _BatchConverter:
             self._pending[call.id] = method, decode_error
         return replace(call, data=data)
 
-    def convert_responses(self, frame: bytes) -> bytes:
-        responses = tuple(map(self._convert_response, codec.decode(ResponseBatch, frame).responses))
-        return codec.encode(ResponseBatch(responses=responses))
+    async def convert_responses(self, frame: bytes, pause: Pause) -> bytes:
+        batch = codec.decode(ResponseBatch, frame)
+        responses = [await self._convert_response(item, pause) for item in batch.responses]
+        return codec.encode(ResponseBatch(responses=tuple(responses)))
 
-    def _convert_response(self, response: CallResponse) -> CallResponse:
+    async def _convert_response(self, response: CallResponse, pause: Pause) -> CallResponse:
         method, decode_error = self._pending.pop(response.id, ("", None))
         if response.failure is None:
-            return (
-                replace(response, data=encode_response(method, response.data))
-                if method
-                else response
-            )
+            data = await encode_response(method, response.data, pause) if method else response.data
+            return replace(response, data=data)
         if decode_error is not None and response.failure.code == Code.INVALID_ARGUMENT.name:
             return replace(response, failure=as_call_failure(decode_error))
         return response

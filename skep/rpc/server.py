@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import importlib
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -245,8 +247,9 @@ class _Handler(grpc.GenericRpcHandler):
 
         def handle(stream: Stream) -> Awaitable[None]:
             convert = partial(_convert_request, self._gate.meter)
+            pause = partial(_pause, self._gate.meter)
             return self._service.streams[method](
-                protobuf_codec.ProtobufStream(stream, method, convert)
+                protobuf_codec.ProtobufStream(stream, method, convert, pause)
             )
 
         return grpc.stream_stream_rpc_method_handler(_serve_stream(method, handle, self._gate))
@@ -308,9 +311,9 @@ def _serve_converted_call(
             await gate.authorize(method)
             raise
         await gate.authorize(method, request)
-        response = bytes(converter.encode_response(method, await handler(request)))
+        response = await handler(request)
         gate.meter.hold_response_in_task(len(response))
-        return response
+        return bytes(await converter.encode_response(method, response, partial(_pause, gate.meter)))
 
     async def serve(data: bytes, context: Any) -> bytes:
         try:
@@ -321,6 +324,13 @@ def _serve_converted_call(
             raise AssertionError("abort returned") from error
 
     return serve
+
+
+async def _pause(meter: Meter) -> None:
+    """Let other callers run. This never fails, because the call may have taken effect."""
+    await asyncio.sleep(0)
+    with contextlib.suppress(CallError):
+        await meter.wait()
 
 
 async def _convert_request(meter: Meter, convert: Callable[[bytes], bytes], data: bytes) -> bytes:

@@ -9,7 +9,6 @@ from skep.api.methods import METHODS
 from skep.client import ClientError, FailedPrecondition, NotFound, Unavailable
 from skep.client.calls import Caller
 from skep.domain.base import Struct, replace
-from skep.domain.messages.control import ListTasksResponse
 
 AUDIT_ENTRIES = 1_000
 TASKS_PER_PAGE = 5_000
@@ -76,9 +75,4 @@ async def _read(caller: Caller, name: str, *, allow_stale: bool) -> Struct:
     request = types.request(**fields)
     if hasattr(request, "allow_stale"):
         request = replace(request, allow_stale=allow_stale)
-    response = await caller.call(method, request, types.response, service=service)
-    while isinstance(response, ListTasksResponse) and response.next_page_token:
-        request = replace(request, page_token=response.next_page_token)
-        page = await caller.call(method, request, ListTasksResponse)
-        response = replace(page, tasks=response.tasks + page.tasks)
-    return response
+    return await caller.call(method, request, types.response, service=service)

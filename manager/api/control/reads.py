@@ -8,7 +8,7 @@ from typing import Any
 
 from skep.domain import stackstatus
 from skep.domain.base import Struct, replace
-from skep.domain.identity import current_caller
+from skep.domain.identity import Caller, current_caller
 from skep.domain.messages import control
 from skep.domain.messages import files as filecalls
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
@@ -28,6 +28,7 @@ from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.authorization.core import audit, permissions
 from skep.manager.workloads.authorization.core.redaction import Access, Redactor
@@ -54,14 +55,16 @@ class Reads:
     Each method is named after its RPC, and its annotation determines the request type.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         env: Env,
         store: Store,
         leader: LeaderClient,
         release: str,
         owners: LiveIndex[UsageIndex],
+        meter: UserMeter,
     ) -> None:
+        self._meter = meter
         self._env = env
         self._store = store
         self._leader = leader
@@ -194,15 +197,17 @@ class Reads:
         never older than their call.
         """
         if stack not in self._next_lists:
-            task = self._env.spawn("reads/services", self._next_list(stack))
+            task = self._env.spawn("reads/services", self._next_list(stack, current_caller.get()))
             self._next_lists[stack] = task
         return await asyncio.shield(self._next_lists[stack])
 
-    async def _next_list(self, stack: str | None) -> control.ListServicesResponse:
+    async def _next_list(
+        self, stack: str | None, caller: Caller | None
+    ) -> control.ListServicesResponse:
         """Build a service list, yielding regularly so that the leader does not lose leadership.
 
         Concurrent changes may be included in the response even though they are newer than its
-        version.
+        version. The time is charged to `caller`.
         """
         async with self._listing:
             del self._next_lists[stack]
@@ -210,7 +215,8 @@ class Reads:
             async for row in with_pauses(self._env, self._rows(Service, stack)):
                 service = self._tables.get(Service, row.id)
                 if service is not None and service.one_off is None:
-                    views.append(self._view(self._services.now(), service))
+                    with self._meter.time(caller):
+                        views.append(self._view(self._services.now(), service))
         return control.ListServicesResponse(services=tuple(views), version=version)
 
     def _view(self, views: StatusCache, service: Service) -> control.ServiceView:

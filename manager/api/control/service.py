@@ -49,6 +49,7 @@ from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import NotLeading, Store
 from skep.manager.orchestration.identity.meter import UserMeter
+from skep.manager.orchestration.identity.responses import RESPONSES, Shape
 from skep.manager.workloads.authorization.core import audit, permissions, writes
 from skep.manager.workloads.authorization.core.targets import check_targets
 from skep.manager.workloads.images.core import digests, registry
@@ -159,7 +160,7 @@ class Control:
         self._owners = LiveIndex(store, quotas.UsageIndex)
         store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
         self._responses = Responses(env, store)
-        self._reads = Reads(env, store, leader, release, self._owners)
+        self._reads = Reads(env, store, leader, release, self._owners, self._meter)
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for all methods and their forwarded variants."""
@@ -346,10 +347,12 @@ class Control:
         return await self._responses.encode(response, is_authorized=True)
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:
-        kind = METHODS[method].request
+        kind, is_paged = METHODS[method].request, RESPONSES[method].shape is Shape.PAGED
 
         async def handle(data: bytes) -> bytes:
             request = codec.decode(kind, data)
+            if is_paged and (page := await self._responses.resume_list(request)) is not None:
+                return page
             if not getattr(request, "allow_stale", False):
                 await catch_up(self._store)
             if method in AUDITED_READS:
@@ -357,6 +360,8 @@ class Control:
             await self._meter.wait()
             response = read(request)
             response = response if isinstance(response, Struct) else await response
+            if is_paged:
+                return await self._responses.encode_list(request, response)
             return await self._responses.encode(response)
 
         at_leader = self._leader.call_handlers(method, handle)

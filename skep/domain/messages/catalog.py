@@ -12,6 +12,10 @@ class ListBackupsRequest(Struct, frozen=True, kw_only=True):
     ref: str = ""
     """The name of a volume, service or stack, which may have been removed, or "cluster"."""
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListBackupsResponse(Struct, frozen=True, kw_only=True):
@@ -24,6 +28,8 @@ class ListBackupsResponse(Struct, frozen=True, kw_only=True):
     """The backups, latest first."""
     uncovered: tuple[UncoveredData, ...] = ()
     is_paused: bool = False
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class RunBackupRequest(Struct, frozen=True, kw_only=True):

@@ -79,6 +79,10 @@ class ListNodesRequest(Struct, frozen=True, kw_only=True):
     """Requests all nodes."""
 
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListNodesResponse(Struct, frozen=True, kw_only=True):
@@ -87,6 +91,8 @@ class ListNodesResponse(Struct, frozen=True, kw_only=True):
     nodes: tuple[Node, ...] = ()
     leader_id: NodeId | None = None
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class UpdateNodeRequest(Struct, frozen=True, kw_only=True):
@@ -280,6 +286,10 @@ class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
 
     service: str
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListRevisionsResponse(Struct, frozen=True, kw_only=True):
@@ -287,6 +297,8 @@ class ListRevisionsResponse(Struct, frozen=True, kw_only=True):
 
     revisions: tuple[Revision, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class ListServicesRequest(Struct, frozen=True, kw_only=True):
@@ -296,6 +308,10 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
     allow_stale: bool = False
     include_stacks: bool = False
     """Also return the view of that stack, or of all stacks."""
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -423,6 +439,8 @@ class ListServicesResponse(Struct, frozen=True, kw_only=True):
     version: int = 0
     stacks: tuple[StackView, ...] = ()
     """Stacks by name, if the request has `include_stacks`."""
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class ListTasksRequest(Struct, frozen=True, kw_only=True):
@@ -435,13 +453,13 @@ class ListTasksRequest(Struct, frozen=True, kw_only=True):
     """Include tasks that have terminated."""
     allow_stale: bool = False
     page_size: int = 0
-    """Maximum number of tasks to return. Without paging, more than 30,000 tasks may not fit into a
-    message.
-    """
+    """Maximum number of tasks to return. It must be set to list more than 30,000 tasks."""
     page_token: str = ""
     """The `next_page_token` of the previous page."""
     include_extra: bool = False
     """Include the extra tasks of operations; see `TaskRole`."""
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
 
 
 class ListTasksResponse(Struct, frozen=True, kw_only=True):
@@ -481,6 +499,10 @@ class ListNetworksRequest(Struct, frozen=True, kw_only=True):
 
     stack: str | None = None
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListNetworksResponse(Struct, frozen=True, kw_only=True):
@@ -488,6 +510,8 @@ class ListNetworksResponse(Struct, frozen=True, kw_only=True):
 
     networks: tuple[NetworkView, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class DiagnoseNetworkRequest(Struct, frozen=True, kw_only=True):
@@ -573,6 +597,10 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
     allow_stale: bool = False
     rollback_to: int = 0
     """The revision to check for `downgrades`, or 0 to skip the check."""
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
@@ -584,6 +612,8 @@ class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
     """The services that a rollback to `rollback_to` would downgrade on data written by a later
     version.
     """
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class ScaledDown(Struct, frozen=True, kw_only=True):
@@ -649,6 +679,10 @@ class ListStacksRequest(Struct, frozen=True, kw_only=True):
     """Requests all stacks."""
 
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListStacksResponse(Struct, frozen=True, kw_only=True):
@@ -656,6 +690,8 @@ class ListStacksResponse(Struct, frozen=True, kw_only=True):
 
     stacks: tuple[Stack, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class WatchAction(enum.Enum):

@@ -39,6 +39,10 @@ class ListConfigsRequest(Struct, frozen=True, kw_only=True):
 
     stack: str | None = None
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListConfigsResponse(Struct, frozen=True, kw_only=True):
@@ -46,6 +50,8 @@ class ListConfigsResponse(Struct, frozen=True, kw_only=True):
 
     configs: tuple[ConfigView, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class CreateSecretRequest(Struct, frozen=True, kw_only=True):
@@ -76,6 +82,10 @@ class ListSecretsRequest(Struct, frozen=True, kw_only=True):
 
     stack: str | None = None
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListSecretsResponse(Struct, frozen=True, kw_only=True):
@@ -83,6 +93,8 @@ class ListSecretsResponse(Struct, frozen=True, kw_only=True):
 
     secrets: tuple[SecretView, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class SetRegistryRequest(Struct, frozen=True, kw_only=True):
@@ -113,6 +125,10 @@ class ListRegistriesRequest(Struct, frozen=True, kw_only=True):
     """Requests all registries."""
 
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListRegistriesResponse(Struct, frozen=True, kw_only=True):
@@ -120,6 +136,8 @@ class ListRegistriesResponse(Struct, frozen=True, kw_only=True):
 
     registries: tuple[RegistryView, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class VolumeView(Struct, frozen=True, kw_only=True):
@@ -173,6 +191,10 @@ class ListVolumesRequest(Struct, frozen=True, kw_only=True):
     allow_stale: bool = False
     include_bind_mounts: bool = False
     """Also list the locations of all other bind mounts; see `Volume.is_bind`."""
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListVolumesResponse(Struct, frozen=True, kw_only=True):
@@ -180,3 +202,5 @@ class ListVolumesResponse(Struct, frozen=True, kw_only=True):
 
     volumes: tuple[VolumeView, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""

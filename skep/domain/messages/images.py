@@ -220,6 +220,10 @@ class ListImagesRequest(Struct, frozen=True, kw_only=True):
     """Requests the images in the built-in registry."""
 
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListImagesResponse(Struct, frozen=True, kw_only=True):
@@ -227,3 +231,5 @@ class ListImagesResponse(Struct, frozen=True, kw_only=True):
 
     images: tuple[Image, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""

@@ -90,9 +90,15 @@ class ListOneOffsRequest(Struct, frozen=True, kw_only=True):
     """Lists all runs, or the runs of one service."""
 
     service: str = ""
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListOneOffsResponse(Struct, frozen=True, kw_only=True):
     """Active and retained runs, oldest first."""
 
     runs: tuple[OneOffView, ...] = ()
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""

@@ -215,12 +215,18 @@ class ListOperationsRequest(Struct, frozen=True, kw_only=True):
 
     include_finished: bool = False
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListOperationsResponse(Struct, frozen=True, kw_only=True):
     """Operations, oldest first."""
 
     operations: tuple[Operation, ...] = ()
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class CancelOperationRequest(Struct, frozen=True, kw_only=True):

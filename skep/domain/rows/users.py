@@ -237,6 +237,10 @@ class ListAuditEntriesRequest(Struct, frozen=True, kw_only=True):
     limit: int = 0
     """Return only this many of the most recent entries, or all if 0."""
     allow_stale: bool = False
+    paginate: bool = False
+    """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
+    page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListAuditEntriesResponse(Struct, frozen=True, kw_only=True):
@@ -244,6 +248,8 @@ class ListAuditEntriesResponse(Struct, frozen=True, kw_only=True):
 
     entries: tuple[AuditEntry, ...] = ()
     version: int = 0
+    next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class AuditReport(Struct, frozen=True, kw_only=True):

@@ -13,7 +13,11 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.errors import Rejected
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.identity.responses import too_large_error
 from skep.manager.workloads.resources.core.find import find
+
+# About as many as fit in one response.
+PAGE_SIZE_LIMIT = 30_000
 
 Position = tuple[str, int, int, str]
 
@@ -23,11 +27,13 @@ def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasks
 
     Raises:
         Rejected: The page size or page token is invalid.
+        CallError: Too many tasks match a request that does not accept pages.
     """
     if request.page_size < 0:
         raise Rejected("page_size: must not be negative", field="page_size")
     after = _parse_page_token(request.page_token) if request.page_token else None
     node_id = None if request.node is None else find(view, Node, request.node).id
+    page_size = min(request.page_size or PAGE_SIZE_LIMIT, PAGE_SIZE_LIMIT)
     results: list[Task] = []
     for service in sorted(_services(view, request), key=lambda service: service.name):
         if after is not None and service.name < after[0]:
@@ -40,8 +46,10 @@ def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasks
             and (after is None or _position(task) > after)
         ]
         results += sorted(tasks, key=_position)
-        if 0 < request.page_size < len(results):
-            tasks = results[: request.page_size]
+        if page_size < len(results):
+            if not (request.page_size or request.paginate):
+                raise too_large_error("the list", "set 'paginate' in the request")
+            tasks = results[:page_size]
             token = "/".join(map(str, _position(tasks[-1])))
             return ListTasksResponse(tasks=tuple(tasks), version=version, next_page_token=token)
     return ListTasksResponse(tasks=tuple(results), version=version)

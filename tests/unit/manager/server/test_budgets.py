@@ -148,12 +148,12 @@ def test_responses_count_only_until_they_are_read(
         stage, config = browser.stage, ConfigSpec(name="big", data=b"x" * 100_000)
         create = CreateConfigRequest(request_id="config", spec=config)
         await stage.call(stage.admin, f"{CONTROL}CreateConfig", create)
-        vera = await stage.user("vera", UserRole.VIEWER)
-        await browser.log_in(await browser.link(vera))
+        dora = await stage.user("dora", UserRole.DEPLOYER)
+        await browser.log_in(await browser.link(dora))
         for limit_bytes, is_served in ((150_000, True), (0, False)):
             monkeypatch.setattr(meter, "UNSENT_LIMIT_BYTES", limit_bytes)
             for _ in range(4):
-                outcome = await stage.try_call(vera, f"{CONTROL}GetConfig", GetRequest(ref="big"))
+                outcome = await stage.try_call(dora, f"{CONTROL}GetConfig", GetRequest(ref="big"))
                 assert (outcome == "done") is is_served
                 assert ((await browser.get("/ask/file?ref=big"))[0] == 200) is is_served
 

@@ -26,6 +26,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.authorizer import Authorizer
 from skep.manager.orchestration.identity.core.joining import raft_id_of
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
+from skep.manager.orchestration.identity.responses import RESPONSES, Shape
 from skep.runtime.env import Stream, real_env
 
 CLUSTER = ClusterId("c1")
@@ -176,6 +177,21 @@ def test_permission_table_matches_api_methods() -> None:
     assert {name for name in PERMISSIONS if not name.startswith(GRPC_PREFIX)} == {
         name for name in methods.METHODS if not name.startswith(ELSEWHERE)
     }
+
+
+def test_every_method_declares_a_response_bound_that_fits_its_schema() -> None:
+    assert RESPONSES.keys() == PERMISSIONS.keys()
+    # These have one entry for each manager, user or backup destination, which only admins add.
+    short_lists = {"ListManagers", "ListUsers", "ListBackupDestinations"}
+    for name in RESPONSES.keys() & methods.METHODS.keys():
+        method, bound, short_name = methods.METHODS[name], RESPONSES[name], name.rpartition("/")[2]
+        assert (bound.shape is Shape.STREAMED) == bool(method.streamed), name
+        is_list = short_name.startswith("List") and short_name not in short_lists
+        assert (bound.shape is Shape.PAGED) == is_list, name
+        assert ({"paginate", "page_token"} <= {*method.request.__struct_fields__}) == is_list, name
+        if is_list:
+            assert "next_page_token" in method.response.__struct_fields__, name
+            assert bound.queue, name
 
 
 def test_permission_table_matches_purpose_of_roles() -> None:
