@@ -1,16 +1,17 @@
 """The DNS process: `python -m skep.netproxy.dns.main`.
 
 It runs in a separate session, so names keep resolving while the netproxy restarts or is upgraded.
+It drops all privileges before it serves a query, and gets its sockets from netproxy.
 Imports are kept to a minimum because it runs on every node.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import fcntl
 import gc
 import logging
-import logging.handlers
 import os
 import resource
 import signal
@@ -19,6 +20,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from skep.domain.system_users import DNS_UID
 from skep.netproxy.dns.adapters import control
 from skep.netproxy.dns.adapters.control import ControlServer
 from skep.netproxy.dns.adapters.server import Server
@@ -26,6 +28,7 @@ from skep.netproxy.dns.adapters.upstream import ResolvConf, Upstream
 from skep.netproxy.dns.core.zones import ZoneStore
 from skep.netproxy.ipc.adapters.loop import Loop
 from skep.runtime.memlock import lock_code
+from skep.runtime.privileges import drop_privileges
 from skep.runtime.processlog import configure_logging
 
 log = logging.getLogger("skep.netproxy.dns")
@@ -70,7 +73,7 @@ def main(arguments: list[str] | None = None) -> int:
         except BlockingIOError:
             print(f"dns: {options.state_dir} is in use by another process", file=sys.stderr)
             return IN_USE
-        _log_to(options.state_dir / "dns.log")
+        configure_logging(_LogFile(options.state_dir / "dns.log"))
         _raise_file_limit()
         serve(options, ready)
     except OSError as error:
@@ -113,12 +116,24 @@ def _detach() -> Callable[[], None] | int:
     return os.waitstatus_to_exitcode(status) or 1
 
 
-def _log_to(path: Path) -> None:
-    configure_logging(
-        logging.handlers.RotatingFileHandler(
-            path, maxBytes=LOG_LIMIT_BYTES, backupCount=1, delay=True
-        )
-    )
+class _LogFile(logging.FileHandler):
+    """A log that is rotated by copying, because the process cannot open or rename files later."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, "a+")
+        self._backup_fd = os.open(f"{path}.1", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record, after moving a full log to the backup file."""
+        assert self.stream is not None
+        fd = self.stream.fileno()
+        with contextlib.suppress(OSError):
+            if (size := os.fstat(fd).st_size) >= LOG_LIMIT_BYTES:
+                content = os.pread(fd, size, 0)
+                os.ftruncate(fd, 0)
+                os.ftruncate(self._backup_fd, 0)
+                os.write(self._backup_fd, content)
+        super().emit(record)
 
 
 def _raise_file_limit() -> None:
@@ -139,20 +154,20 @@ def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None =
     commands.serve(listener)
     log.info("dns=%s state=started pid=%d", options.control, os.getpid())
     lock_code()
+    drop_privileges(DNS_UID)
     gc.collect()
     gc.freeze()
     if report_ready is not None:
         report_ready()
 
     loop.run()
-    # Unlink the socket first, so that the netproxy starts a new process.
-    options.control.unlink(missing_ok=True)
+    # Stop listening first, so that the netproxy starts a new process.
+    listener.close()
     server.close()
     upstream.close()
     # Close control connections last, because clients treat that as the signal that shutdown is
     # complete.
     commands.close()
-    listener.close()
     signal.set_wakeup_fd(-1)
     for end in wake_up:
         end.close()

@@ -1,7 +1,8 @@
 """The relay worker process: `python -m skep.netproxy.relay.main --control-fd N`.
 
 The netproxy starts it. It ignores termination signals and exits when the control socket closes. A
-node may run many workers, so imports are kept to a minimum, with no asyncio or gRPC.
+node may run many workers, so imports are kept to a minimum, with no asyncio or gRPC. It
+runs without privileges, and gets its listening sockets from netproxy.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ import signal
 import socket
 import sys
 
+from skep.domain.system_users import RELAY_UID
 from skep.netproxy.ipc.adapters.loop import Loop
 from skep.netproxy.relay.adapters.control import Control
 from skep.netproxy.relay.adapters.worker import Worker
 from skep.netproxy.relay.core.protocol import Start
 from skep.runtime.memlock import lock_code
+from skep.runtime.privileges import drop_privileges
 from skep.runtime.processlog import configure_logging
 
 # Connections create no reference cycles, so frequent garbage collection would only add pauses.
@@ -35,6 +38,7 @@ def serve(connection: socket.socket) -> None:
     connection.setblocking(False)
     control = Control(loop, connection, on_start)
     lock_code()
+    drop_privileges(RELAY_UID)
     gc.collect()
     gc.freeze()
     gc.set_threshold(COLLECT_AFTER, 20, 20)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from skep.errors import Rejected, Retryable
 from skep.netproxy.dns.adapters.connection import DnsConnection, Unresponsive, kill_unreachable
+from skep.netproxy.dns.adapters.sockets import identify_namespaces, open_scopes
 from skep.netproxy.dns.core import protocol
 from skep.netproxy.dns.core.protocol import (
     Applied,
@@ -40,11 +41,13 @@ IN_USE = 3  # Exit status when another process, possibly exiting, holds the stat
 START_DEADLINE_S = 20.0
 END_DEADLINE_S = 5.0
 START_PAUSE_S = 0.05
-# An exiting process removes its socket a few milliseconds before it exits. If something else
-# deleted the socket, the process keeps running.
+# An exiting process closes its socket a few milliseconds before it exits. If something deleted the
+# socket, the process keeps running.
 UNREACHABLE_S = 1.0
 # Retry interval for sockets that could not be bound because the address is missing or in use.
 RETRY_S = 1.0
+# How often an idle process must respond, so that it is replaced if it hangs.
+PING_S = 10.0
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 5.0
 
@@ -155,7 +158,7 @@ class DnsClient:
         if connection is not None and leave:
             connection.close()
         elif connection is not None:
-            await connection.stop_process(END_DEADLINE_S)
+            await self._stop(connection)
 
     async def stop_process(self) -> bool:
         """Stop the DNS process, and return whether it was running.
@@ -167,8 +170,13 @@ class DnsClient:
             connection = await self._find()
             if connection is None:
                 return False
-            await connection.stop_process(END_DEADLINE_S)
+            await self._stop(connection)
             return True
+
+    async def _stop(self, connection: DnsConnection) -> None:
+        await connection.stop_process(END_DEADLINE_S)
+        # The process has no access to the directory.
+        self._path.unlink(missing_ok=True)
 
     async def _send_changes(self) -> None:
         async with self._lock:
@@ -187,10 +195,13 @@ class DnsClient:
                 await connection.call(request, Applied)
             listen, unlisten = protocol.scope_changes(sent_scopes, scopes)
             if is_complete or listen or unlisten:
-                scopes_request = SetScopes(
-                    listen=listen, unlisten=unlisten, is_complete=is_complete
+                change = SetScopes(
+                    listen=listen,
+                    unlisten=unlisten,
+                    is_complete=is_complete,
+                    namespaces=identify_namespaces(listen),
                 )
-                self._record_errors((await connection.call(scopes_request, Applied)).errors)
+                self._record_errors(await _set_scopes(connection, change))
             self._record_errors(tuple(error for error in self.errors if error.scope_id in scopes))
             self._sent_zones = zones
             # Failed scopes are resent with the next update.
@@ -204,12 +215,16 @@ class DnsClient:
         self.errors = errors
 
     async def _sync_loop(self) -> None:
-        """Resend the state whenever the process exits or fails to open a socket."""
-        backoff_s = FIRST_BACKOFF_S
+        """Resend the state whenever the process exits or hangs, or a socket fails to open."""
+        backoff_s, ping_at = FIRST_BACKOFF_S, self._env.now() + PING_S
         while True:
             if (connection := self._connection) is not None:
                 with contextlib.suppress(TimeoutError):
                     await self._env.clock.within(RETRY_S, connection.lost.wait())
+                if self._env.now() >= ping_at:
+                    with contextlib.suppress(Retryable):  # A failure closes the connection.
+                        await connection.call(SetScopes(), Applied)
+                    ping_at = self._env.now() + PING_S
                 if not connection.lost.is_set() and not self.errors:
                     continue
             try:
@@ -287,3 +302,13 @@ class DnsClient:
         if process.returncode != 0:
             raise Retryable(f"failed to start the DNS process: {stderr.decode(errors='replace')}")
         return True
+
+
+async def _set_scopes(connection: DnsConnection, request: SetScopes) -> tuple[ScopeError, ...]:
+    """Send a request and the sockets that its scopes need. Return the scopes that failed."""
+    errors: list[ScopeError] = []
+    unbound = (await connection.call(request, Applied)).unbound
+    with contextlib.closing(open_scopes(request.listen, unbound, errors)) as additions:
+        for addition, sockets in additions:
+            await connection.call(addition, Applied, sockets)
+    return tuple(errors)

@@ -9,11 +9,11 @@ import os
 import signal
 import socket
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from skep.errors import Fatal, Retryable
+from skep.errors import Retryable
 from skep.netproxy.dns.core import protocol
 from skep.netproxy.dns.core.protocol import (
     Applied,
@@ -28,7 +28,7 @@ from skep.netproxy.ipc.adapters.client import ControlClient
 from skep.runtime.env import Env
 from skep.runtime.pidfd import open_process
 
-# Requests are executed immediately. The largest, with 1,000 namespaces, takes 0.5 s.
+# Requests are executed immediately.
 REQUEST_DEADLINE_S = 10.0
 
 log = logging.getLogger(__name__)
@@ -68,15 +68,17 @@ class DnsConnection:
             raise
         return DnsConnection(env, connecting)
 
-    async def call(self, request: Request, kind: type[R]) -> R:
-        """Send a request and return the response.
+    async def call(
+        self, request: Request, kind: type[R], sockets: Sequence[socket.socket] = ()
+    ) -> R:
+        """Send a request, with duplicates of `sockets`, and return the response.
 
         Raises:
-            Retryable: The process timed out or closed the connection.
-            Fatal: The response is not of type `kind`.
+            Retryable: The process timed out, closed the connection, or sent a response that is not
+                of type `kind`. It reads tasks' queries, so it must not be able to crash netproxy.
         """
         try:
-            waiting = self._control.call(request)
+            waiting = self._control.call(request, sockets)
             response = await self._env.clock.within(REQUEST_DEADLINE_S, waiting)
         except TimeoutError:
             self.close()
@@ -87,7 +89,8 @@ class DnsConnection:
             raise Retryable("lost connection to the DNS process")
         if isinstance(response, kind):
             return response
-        raise Fatal(f"unexpected response to {type(request).__name__}: {response!r}")
+        self.close()
+        raise Retryable(f"unexpected response to {type(request).__name__}: {response!r:.300}")
 
     async def hello(self) -> Welcome:
         """Perform the handshake, and return the process's protocol version and PID."""

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import socket
+from collections import deque
 from pathlib import Path
 
 from skep.netproxy.dns.adapters.server import Server
@@ -17,6 +18,8 @@ from skep.netproxy.dns.adapters.upstream import Upstream
 from skep.netproxy.dns.core.protocol import (
     FORMAT,
     REQUESTS,
+    UPSTREAM_SOCKETS,
+    AddSockets,
     Applied,
     End,
     GetStatus,
@@ -93,8 +96,11 @@ class ControlServer:
         """Stop tracking a connection that has closed."""
         self._connections.discard(connection)
 
-    def handle(self, request: Request) -> Response | None:
-        """Execute a request and return the response, or None if the process is exiting."""
+    def handle(self, request: Request, received: deque[socket.socket]) -> Response | None:
+        """Execute a request and return the response, or None if the process is exiting.
+
+        The request's sockets are removed from `received`.
+        """
         match request:
             case Hello(format):
                 log.info("control=connected format=%d", format)
@@ -103,6 +109,11 @@ class ControlServer:
                 return self._set_networks(request)
             case SetScopes():
                 return self._server.apply(request)
+            case AddSockets():
+                count = 2 * (request.has_listeners + UPSTREAM_SOCKETS * len(request.resolvers))
+                if len(received) < count:
+                    return Refused(f"expected {count} sockets, but received {len(received)}")
+                return self._server.add_sockets(request, [received.popleft() for _ in range(count)])
             case GetStatus():
                 return self._status()
             case End():
@@ -135,17 +146,20 @@ class ControlServer:
 class _Connection:
     def __init__(self, control: ControlServer, loop: Loop, client: socket.socket) -> None:
         self._control = control
-        self._stream = Stream(loop, client, self._on_data, self.close)
+        self._sockets: deque[socket.socket] = deque()
+        self._stream = Stream(loop, client, self._on_data, self.close, self._sockets)
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
         self._stream.close()
+        while self._sockets:
+            self._sockets.pop().close()
         self._control.on_closed(self)
 
     def _on_data(self, buffer: bytearray) -> None:
         try:
             for request in unpack(buffer, REQUESTS):
-                response = self._control.handle(request)
+                response = self._control.handle(request, self._sockets)
                 if response is None or not self._stream.is_open:
                     return
                 self._stream.write(pack(response))

@@ -8,17 +8,18 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from skep.domain.address import Address, format_address
-from skep.netproxy.dns.adapters.sockets import Sockets, namespace_at, open_all
+from skep.netproxy.dns.adapters.pool import SocketPool
 from skep.netproxy.dns.adapters.upstream import Upstream
 from skep.netproxy.dns.core import wire
 from skep.netproxy.dns.core.local_resolver import LocalResolver
 from skep.netproxy.dns.core.protocol import (
+    AddSockets,
     Applied,
     Listen,
-    ScopeError,
+    NamespaceId,
     ScopeStatus,
     SetScopes,
 )
@@ -41,6 +42,14 @@ PIPELINE_LIMIT = 32
 UNSENT_LIMIT_BYTES = 4 * wire.MESSAGE_LIMIT_BYTES
 
 
+class Sockets(NamedTuple):
+    """The listening sockets of one scope, and their namespace."""
+
+    udp: socket.socket
+    tcp: socket.socket
+    namespace: NamespaceId | None
+
+
 class Server:
     """Serves all DNS scopes of this process."""
 
@@ -53,31 +62,45 @@ class Server:
         self._served: dict[str, _ScopeServer] = {}
 
     def apply(self, request: SetScopes) -> Applied:
-        """Open, update and close scopes. A socket stays open if its address is unchanged."""
+        """Update and close scopes. A socket stays open if its address is unchanged."""
         desired = {listen.scope.scope_id: listen for listen in request.listen}
         removed = set(self._served if request.is_complete else request.unlisten) - set(desired)
-        moved = {key for key, listen in desired.items() if self._has_moved(listen)}
+        moved = {key for key, listen in desired.items() if self._has_moved(listen, request)}
         to_close = [key for key in removed | moved if key in self._served]
         for key in to_close:
             self._close(key)
         for key in removed:
             self._names.drop_scope(key)
-        errors: list[ScopeError] = []
-        to_open = []
         for key, listen in desired.items():
             self._names.put_scope(listen.scope)
-            if key not in self._served:
-                to_open.append(listen)
-            else:
+            if key in self._served:
                 self._served[key].listen = listen
-        for has_namespace in (False, True):
-            batch = [item for item in to_open if (item.namespace is not None) is has_namespace]
-            errors += self._open(batch)
-        own = (item for item in self._served.values() if item.listen.namespace is None)
-        self.upstream.own = frozenset(item.address for item in own)
-        return Applied(touched=len(to_close) + len(to_open), errors=tuple(errors))
+            if not listen.task_resolvers:
+                self.upstream.set_pool(key, None)
+        unbound = tuple(key for key in desired if key not in self._served)
+        return Applied(touched=len(to_close), unbound=unbound)
 
-    def _has_moved(self, listen: Listen) -> bool:
+    def add_sockets(self, request: AddSockets, sockets: list[socket.socket]) -> Applied:
+        """Take over the sockets of a scope, which replace any that it has."""
+        listen, scope_id = request.listen, request.listen.scope.scope_id
+        if request.has_listeners:
+            udp, tcp, *sockets = sockets
+            if scope_id in self._served:
+                self._close(scope_id)
+            self._names.put_scope(listen.scope)
+            listeners = Sockets(udp, tcp, request.namespace)
+            served = _ScopeServer(self, listen, listeners, self._names.views[scope_id])
+            self._served[scope_id] = served
+            if listen.namespace is None:
+                self.upstream.own |= {served.address}
+            log.info(
+                "scope=%s state=listening address=%s namespace=%s",
+                *(scope_id, format_address(served.address), listen.namespace),
+            )
+        self.upstream.set_pool(scope_id, SocketPool(request.resolvers, sockets))
+        return Applied(touched=int(request.has_listeners))
+
+    def _has_moved(self, listen: Listen, request: SetScopes) -> bool:
         served = self._served.get(listen.scope.scope_id)
         if served is None:
             return False
@@ -90,29 +113,15 @@ class Server:
             return True
         # The path may now refer to a different namespace. If the file no longer exists, the scope
         # stays open until it is explicitly removed.
-        return listen.namespace is not None and (
-            namespace_at(listen.namespace) not in (None, served.sockets.namespace)
-        )
-
-    def _open(self, batch: list[Listen]) -> list[ScopeError]:
-        errors = []
-        for listen, opened in zip(batch, open_all(batch), strict=True):
-            scope_id = listen.scope.scope_id
-            if isinstance(opened, OSError):
-                # The netproxy logs this once and retries every second.
-                log.debug("scope=%s state=failed why=%r", scope_id, str(opened))
-                errors.append(ScopeError(scope_id, f"{listen.address}:{listen.port}: {opened}"))
-                continue
-            served = _ScopeServer(self, listen, opened, self._names.views[scope_id])
-            self._served[scope_id] = served
-            log.info(
-                "scope=%s state=listening address=%s namespace=%s",
-                *(scope_id, format_address(served.address), listen.namespace),
-            )
-        return errors
+        namespace = request.namespaces.get(listen.scope.scope_id)
+        return namespace not in (None, served.sockets.namespace)
 
     def _close(self, scope_id: str) -> None:
-        self._served.pop(scope_id).close()
+        served = self._served.pop(scope_id)
+        served.close()
+        self.upstream.set_pool(scope_id, None)
+        if served.listen.namespace is None:
+            self.upstream.own -= {served.address}
         log.info("scope=%s state=closed", scope_id)
 
     def close(self) -> None:
@@ -140,6 +149,8 @@ class _ScopeServer:
         self._view = view
         self._scope_id = view.scope.scope_id
         self._connections: set[_Connection] = set()
+        sockets.udp.setblocking(False)
+        sockets.tcp.setblocking(False)
         server.loop.watch(sockets.udp.fileno(), self._on_readable)
         server.loop.watch(sockets.tcp.fileno(), self._on_acceptable)
 
@@ -157,7 +168,7 @@ class _ScopeServer:
         """Close the sockets and connections so that they do not keep the namespace alive."""
         for sock in (self.sockets.udp, self.sockets.tcp):
             self._server.loop.unwatch(sock.fileno())
-        self.sockets.close()
+            sock.close()
         for connection in tuple(self._connections):
             connection.close()
 

@@ -1,23 +1,26 @@
-"""Opens each scope's sockets in its network namespace.
+"""Opens each scope's sockets in its network namespace, on behalf of the DNS process.
 
-A socket stays in the namespace of the thread that created it. The thread that enters the namespaces
-is discarded afterward, because it does not return to the original one.
+This runs in netproxy, because the DNS process can neither enter a namespace nor bind port 53.
 """
 
 from __future__ import annotations
 
-import ctypes
+import contextlib
 import errno
 import os
 import socket
-import threading
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Generator, Iterable
 
-from skep.netproxy.dns.core.protocol import Listen
+from skep.netproxy.dns.core.protocol import (
+    UPSTREAM_SOCKETS,
+    AddSockets,
+    Listen,
+    NamespaceId,
+    ScopeError,
+)
 from skep.netproxy.dns.core.resolv import DNS_PORT
+from skep.netproxy.linux import netns
 
-_CLONE_NEWNET = 0x40000000
 # Large enough to queue queries from many clients.
 RECEIVE_BUFFER_BYTES = 1 << 20
 BACKLOG = 64
@@ -25,82 +28,88 @@ BACKLOG = 64
 PORT_TRIES = 16
 
 
-@dataclass(frozen=True, slots=True)
-class Sockets:
-    """The sockets of one scope, and the device and inode of their namespace."""
-
-    udp: socket.socket
-    tcp: socket.socket
-    namespace: tuple[int, int] | None
-
-    def close(self) -> None:
-        """Close both sockets. Idempotent."""
-        self.udp.close()
-        self.tcp.close()
+def identify_namespaces(listens: Iterable[Listen]) -> dict[str, NamespaceId]:
+    """Return the namespace that each scope's path refers to now, unless the file is gone."""
+    namespaces = {}
+    for listen in listens:
+        if listen.namespace is not None:
+            with contextlib.suppress(OSError):
+                namespaces[listen.scope.scope_id] = _identify(listen.namespace)
+    return namespaces
 
 
-def namespace_at(path: str) -> tuple[int, int] | None:
-    """Return the device and inode of a namespace file, or None if it does not exist."""
-    try:
-        stat = os.stat(path)
-    except OSError:
-        return None
+def open_scopes(
+    listens: Iterable[Listen], unbound: Iterable[str], errors: list[ScopeError]
+) -> Generator[tuple[AddSockets, list[socket.socket]], None, None]:
+    """Yield a request and its sockets for each scope that needs any, and add failures to `errors`.
+
+    The sockets are closed before the next scope's are opened, because netproxy must keep its
+    descriptor numbers low for libnftables.
+
+    Args:
+        listens: The scopes of a `SetScopes` request.
+        unbound: The IDs in its response. The DNS process is not trusted, so others are ignored.
+        errors: Receives an error for each scope that could not be opened.
+    """
+    unbound_ids = frozenset(unbound)
+    for listen in listens:
+        has_listeners = listen.scope.scope_id in unbound_ids
+        if not (has_listeners or listen.task_resolvers):
+            continue
+        with contextlib.ExitStack() as opened:
+            try:
+                result = _open_scope(opened, listen, has_listeners=has_listeners)
+            except OSError as error:
+                reason = f"{listen.address}:{listen.port}: {error}"
+                errors.append(ScopeError(listen.scope.scope_id, reason))
+            else:
+                yield result
+
+
+def _open_scope(
+    opened: contextlib.ExitStack, listen: Listen, *, has_listeners: bool
+) -> tuple[AddSockets, list[socket.socket]]:
+    def work() -> tuple[AddSockets, list[socket.socket]]:
+        sockets = list(map(opened.enter_context, _bind(listen))) if has_listeners else []
+        resolvers = tuple(filter(_is_supported, listen.task_resolvers))
+        for host in resolvers:
+            for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM) * UPSTREAM_SOCKETS:
+                sockets.append(opened.enter_context(socket.socket(_family(host), kind)))
+        namespace = None if listen.namespace is None else _identify(str(netns.OWN))
+        request = AddSockets(
+            listen=listen, namespace=namespace, has_listeners=has_listeners, resolvers=resolvers
+        )
+        return request, sockets
+
+    return netns.run_inside(listen.namespace, work)
+
+
+def _identify(path: str) -> NamespaceId:
+    stat = os.stat(path)
     return stat.st_dev, stat.st_ino
 
 
-def open_all(listens: Sequence[Listen]) -> list[Sockets | OSError]:
-    """Open the sockets of each scope, returning the error for any scope that fails."""
-    opened: list[Sockets | OSError] = []
-
-    def work() -> None:
-        for listen in listens:
-            try:
-                opened.append(_open(listen))
-            except OSError as error:
-                opened.append(error)
-
-    if all(listen.namespace is None for listen in listens):
-        work()
-        return opened
-    assert all(listen.namespace is not None for listen in listens), (
-        "batch mixes scopes with and without a namespace"
-    )
-    thread = threading.Thread(target=work, name="namespaces")
-    thread.start()
-    thread.join()
-    return opened
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def create_socket(
-    family: socket.AddressFamily, kind: socket.SocketKind, namespace: str | None
-) -> socket.socket:
-    """Return a non-blocking socket in a namespace, or in this one if None. Raises OSError."""
-    if namespace is None:
-        return socket.socket(family, kind | socket.SOCK_NONBLOCK)
-    created: list[socket.socket | OSError] = []
-
-    def work() -> None:
-        try:
-            _enter(namespace)
-            created.append(create_socket(family, kind, None))
-        except OSError as error:
-            created.append(error)
-
-    thread = threading.Thread(target=work, name="namespaces")
-    thread.start()
-    thread.join()
-    if isinstance(created[0], OSError):
-        raise created[0]
-    return created[0]
+def _is_supported(address: str) -> bool:
+    """Return whether the kernel supports an address's family. IPv6 may be disabled."""
+    try:
+        socket.socket(_family(address)).close()
+    except OSError as error:
+        if error.errno != errno.EAFNOSUPPORT:
+            raise
+        return False
+    return True
 
 
-def _open(listen: Listen) -> Sockets:
-    namespace = None if listen.namespace is None else _enter(listen.namespace)
-    family = socket.AF_INET6 if ":" in listen.address else socket.AF_INET
+def _bind(listen: Listen) -> tuple[socket.socket, socket.socket]:
+    family = _family(listen.address)
     _check_route(family, listen.address)
     for _ in range(PORT_TRIES):
-        udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        tcp = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        udp = socket.socket(family, socket.SOCK_DGRAM)
+        tcp = socket.socket(family, socket.SOCK_STREAM)
         try:
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
             udp.bind((listen.address, listen.port))
@@ -113,7 +122,7 @@ def _open(listen: Listen) -> Sockets:
             if listen.port or error.errno != errno.EADDRINUSE:
                 raise
         else:
-            return Sockets(udp, tcp, namespace)
+            return udp, tcp
     raise OSError(errno.EADDRINUSE, f"no port on {listen.address} is free for both UDP and TCP")
 
 
@@ -125,16 +134,3 @@ def _check_route(family: socket.AddressFamily, address: str) -> None:
     """
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((address, DNS_PORT))  # sends nothing
-
-
-def _enter(path: str) -> tuple[int, int]:
-    """Move this thread into a network namespace, and return its device and inode."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if ctypes.CDLL(None, use_errno=True).setns(fd, _CLONE_NEWNET) != 0:
-            error_number = ctypes.get_errno()
-            raise OSError(error_number, f"{path}: {os.strerror(error_number)}")
-        stat = os.fstat(fd)
-        return stat.st_dev, stat.st_ino
-    finally:
-        os.close(fd)

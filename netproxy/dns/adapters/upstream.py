@@ -1,8 +1,9 @@
 """Forwards queries to upstream resolvers.
 
 A query to the node's resolvers uses the node's routes and never an overlay network. A query to a
-task's own resolvers is sent from the task's namespace. Each attempt uses a new connected socket,
-which gets a random source port and accepts responses only from the queried resolver.
+task's own resolvers is sent from the task's namespace, through a `SocketPool`. Each attempt uses a
+newly connected socket, which gets a random source port and accepts responses only from the queried
+resolver. If a pool runs out of UDP sockets, attempts share them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from skep.netproxy.dns.adapters.sockets import create_socket
+from skep.netproxy.dns.adapters.pool import SocketPool
 from skep.netproxy.dns.core import wire
 from skep.netproxy.dns.core.forward import (
     DeadlineReached,
@@ -30,7 +31,7 @@ from skep.netproxy.dns.core.forward import (
     Send,
     SetDeadline,
 )
-from skep.netproxy.dns.core.protocol import Listen
+from skep.netproxy.dns.core.protocol import UPSTREAM_SOCKETS, Listen
 from skep.netproxy.dns.core.resolv import (
     DNS_PORT,
     RESOLVER_LIMIT,
@@ -46,6 +47,8 @@ log = logging.getLogger(__name__)
 
 # No valid resolv.conf is larger than this.
 RESOLV_CONF_LIMIT_BYTES = 64 << 10
+_ID_BYTES = 2
+_STREAM, _DATAGRAM = socket.SOCK_STREAM, socket.SOCK_DGRAM
 
 
 class ResolvConf:
@@ -74,13 +77,31 @@ class ResolvConf:
         return self._resolvers
 
 
+@dataclass(slots=True, eq=False)
+class _Channel:
+    """A connected UDP socket and the attempts that use it, by key and attempt number."""
+
+    sock: socket.socket
+    siblings: list[_Channel]
+    """The open channels of the same pool and resolver, including this one."""
+    sends: dict[tuple[int, int], Send] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Source:
+    """A scope's pool, and the channels that have borrowed from it."""
+
+    pool: SocketPool
+    channels: dict[Resolver, list[_Channel]] = field(default_factory=dict)
+
+
 @dataclass(slots=True)
 class _Exchange:
     """A forwarded query and its open sockets."""
 
     reply: Callable[[bytes], None]
-    namespace: str | None = None
-    sockets: dict[int, socket.socket] = field(default_factory=dict)
+    source: _Source | None = None
+    channels: dict[int, _Channel] = field(default_factory=dict)
     streams: dict[int, Stream] = field(default_factory=dict)
     deadline: Timer | None = None
 
@@ -97,6 +118,7 @@ class Upstream:
         self.own: frozenset[tuple[str, int]] = frozenset()
         self._core = Forwarder(random.SystemRandom())
         self._exchanges: dict[int, _Exchange] = {}
+        self._sources: dict[str, _Source] = {}
         self._keys = itertools.count()
 
     @property
@@ -107,6 +129,13 @@ class Upstream:
     def resolvers(self) -> tuple[Resolver, ...]:
         """Return the upstream resolvers in use."""
         return usable_resolvers(self._resolv_conf.resolvers(), self.own)
+
+    def set_pool(self, scope_id: str, pool: SocketPool | None) -> None:
+        """Replace or remove the sockets through which a scope queries its own resolvers."""
+        if (source := self._sources.pop(scope_id, None)) is not None:
+            source.pool.close()
+        if pool is not None and pool.resolvers:
+            self._sources[scope_id] = _Source(pool)
 
     def new_key(self) -> int:
         """Return a unique key for `forward`."""
@@ -124,9 +153,13 @@ class Upstream:
         """
         listen, query, is_udp = request
         scope = listen.scope
-        own = tuple(Resolver(host, DNS_PORT) for host in scope.resolvers[:RESOLVER_LIMIT])
-        self._exchanges[key] = _Exchange(reply, listen.namespace if own else None)
-        resolvers = own or self.resolvers()
+        source = self._sources.get(scope.scope_id)
+        if listen.task_resolvers:
+            resolvers = source.pool.resolvers if source else ()
+        else:
+            own = tuple(Resolver(host, DNS_PORT) for host in scope.resolvers[:RESOLVER_LIMIT])
+            resolvers = own or self.resolvers()
+        self._exchanges[key] = _Exchange(reply, source)
         event = QueryReceived(self._loop.now(), key, scope.scope_id, query, is_udp, resolvers)
         self._perform(self._core.step(event))
 
@@ -171,54 +204,68 @@ class Upstream:
         if exchange is not None:
             if exchange.deadline is not None:
                 exchange.deadline.cancel()
-            for number in tuple(exchange.sockets):
-                self._close_udp(exchange, number)
+            for number in tuple(exchange.channels):
+                self._close_udp(exchange, key, number)
             for stream in exchange.streams.values():
                 stream.close()
         return exchange
 
-    def _close_udp(self, exchange: _Exchange, attempt: int) -> None:
-        sock = exchange.sockets.pop(attempt, None)
-        if sock is not None:
-            self._loop.unwatch(sock.fileno())
-            sock.close()
+    def _close_udp(self, exchange: _Exchange, key: int, attempt: int) -> None:
+        channel = exchange.channels.pop(attempt)
+        del channel.sends[key, attempt]
+        if not channel.sends:
+            channel.siblings.remove(channel)
+            self._loop.unwatch(channel.sock.fileno())
+            channel.sock.close()
 
     def _send(self, send: Send) -> list[Effect]:
         exchange = self._exchanges[send.key]
-        kind = socket.SOCK_STREAM if send.is_tcp else socket.SOCK_DGRAM
         try:
-            sock = _connect(send.resolver, kind, exchange.namespace)
+            if send.is_tcp:
+                self._send_stream(send, _connect(send.resolver, _STREAM, exchange.source))
+                return []
+            channel = self._open_channel(send.resolver, exchange.source)
         except OSError as error:
             log.debug("resolver=%s why=%r", send.resolver, str(error))
             return self._on_failure(send)
-        if send.is_tcp:
-            self._send_stream(send, sock)
-            return []
-        exchange.sockets[send.attempt] = sock
-        self._loop.watch(sock.fileno(), functools.partial(self._on_response, send))
+        exchange.channels[send.attempt] = channel
+        channel.sends[send.key, send.attempt] = send
         try:
-            sock.send(send.message)
+            channel.sock.send(send.message)
         except OSError:
-            self._close_udp(exchange, send.attempt)
+            self._close_udp(exchange, send.key, send.attempt)
             return self._on_failure(send)
         return []
+
+    def _open_channel(self, resolver: Resolver, source: _Source | None) -> _Channel:
+        siblings = [] if source is None else source.channels.setdefault(resolver, [])
+        if len(siblings) >= UPSTREAM_SOCKETS:
+            return min(siblings, key=lambda channel: len(channel.sends))
+        channel = _Channel(_connect(resolver, _DATAGRAM, source), siblings)
+        siblings.append(channel)
+        self._loop.watch(channel.sock.fileno(), functools.partial(self._on_response, channel))
+        return channel
 
     def _on_failure(self, send: Send) -> list[Effect]:
         return self._core.step(ReplyReceived(self._loop.now(), send.key, send.attempt, None))
 
-    def _on_response(self, send: Send, _: int) -> None:
-        exchange = self._exchanges[send.key]
+    def _on_response(self, channel: _Channel, _: int) -> None:
         try:
-            message = exchange.sockets[send.attempt].recv(wire.MESSAGE_LIMIT_BYTES)
+            message = channel.sock.recv(wire.MESSAGE_LIMIT_BYTES)
         except BlockingIOError:
             return
         except OSError:
             # On a connected socket, the kernel reports a closed port as an error.
-            self._close_udp(exchange, send.attempt)
-            self._perform(self._on_failure(send))
-            return
-        reply = ReplyReceived(self._loop.now(), send.key, send.attempt, message)
-        self._perform(self._core.step(reply))
+            message = None
+        for (key, attempt), send in tuple(channel.sends.items()):
+            if (key, attempt) not in channel.sends:
+                continue  # Another attempt has just finished the query.
+            if message is None:
+                self._close_udp(self._exchanges[key], key, attempt)
+                self._perform(self._on_failure(send))
+            elif message[:_ID_BYTES] == send.message[:_ID_BYTES]:
+                reply = ReplyReceived(self._loop.now(), key, attempt, message)
+                self._perform(self._core.step(reply))
 
     def _send_stream(self, send: Send, connecting: socket.socket) -> None:
         def on_data(buffer: bytearray) -> None:
@@ -235,11 +282,14 @@ class Upstream:
         stream.write(wire.frame(send.message))
 
 
-def _connect(resolver: Resolver, kind: socket.SocketKind, namespace: str | None) -> socket.socket:
+def _connect(resolver: Resolver, kind: socket.SocketKind, source: _Source | None) -> socket.socket:
     """Return a socket connected to a resolver. A TCP socket may still be connecting."""
     host, _, zone = resolver.host.partition("%")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    connecting = create_socket(family, kind, namespace)
+    if source is None:
+        connecting = socket.socket(family, kind | socket.SOCK_NONBLOCK)
+    else:
+        connecting = source.pool.borrow(resolver, kind)
     try:
         address: tuple[str, int] | tuple[str, int, int, int] = (host, resolver.port)
         if zone:

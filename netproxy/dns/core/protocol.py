@@ -13,10 +13,16 @@ import msgspec
 
 from skep.domain.base import Struct
 from skep.netproxy.core.deltamap import changed
-from skep.netproxy.dns.core.resolv import DNS_PORT
+from skep.netproxy.dns.core.resolv import DNS_PORT, RESOLVER_LIMIT
 from skep.netproxy.dns.core.zones import NetworkChange, NetworkZone, Scope
 
-FORMAT = 1
+FORMAT = 2
+# The number of UDP sockets, and of TCP sockets, for each of a task's own resolvers. Further UDP
+# queries share them. TCP is needed only for large responses.
+UPSTREAM_SOCKETS = 4
+
+NamespaceId = tuple[int, int]
+"""The device and inode of a network namespace."""
 
 
 class Hello(Struct, frozen=True, tag=True):
@@ -50,9 +56,14 @@ class Listen(Struct, frozen=True, kw_only=True):
     port: int = DNS_PORT
     namespace: str | None = None
 
+    @property
+    def task_resolvers(self) -> tuple[str, ...]:
+        """The upstream resolvers that are queried from the scope's namespace."""
+        return () if self.namespace is None else self.scope.resolvers[:RESOLVER_LIMIT]
+
 
 class SetScopes(Struct, frozen=True, kw_only=True, tag=True):
-    """Request to open and close scopes. The response is `Applied`.
+    """Request to update and close scopes. The response is `Applied`.
 
     If `is_complete` is set, all other scopes are closed. Sockets stay open while their address is
     unchanged. Unused scopes must be closed, because an open socket keeps an exited task's namespace
@@ -62,6 +73,21 @@ class SetScopes(Struct, frozen=True, kw_only=True, tag=True):
     listen: tuple[Listen, ...] = ()
     unlisten: tuple[str, ...] = ()
     is_complete: bool = False
+    namespaces: dict[str, NamespaceId] = msgspec.field(default_factory=dict)
+    """The current namespace of each scope in `listen`, unless its file no longer exists."""
+
+
+class AddSockets(Struct, frozen=True, kw_only=True, tag=True):
+    """Request that passes a scope's sockets to the DNS process. The response is `Applied`.
+
+    If `has_listeners` is set, the first two are the bound UDP and TCP sockets. They are followed by
+    `UPSTREAM_SOCKETS` UDP sockets and as many TCP sockets for each of `resolvers`.
+    """
+
+    listen: Listen
+    namespace: NamespaceId | None = None
+    has_listeners: bool = False
+    resolvers: tuple[str, ...] = ()
 
 
 class GetStatus(Struct, frozen=True, tag=True):
@@ -90,13 +116,14 @@ class ScopeError(Struct, frozen=True):
 
 
 class Applied(Struct, frozen=True, kw_only=True, tag=True):
-    """Response confirming that a request took effect, except for `errors`.
+    """Response confirming that a request took effect.
 
-    `touched` is the number of records or sockets that changed.
+    `touched` is the number of records or scopes that changed. `unbound` lists the scopes that are
+    waiting for `AddSockets`.
     """
 
     touched: int = 0
-    errors: tuple[ScopeError, ...] = ()
+    unbound: tuple[str, ...] = ()
 
 
 class ScopeStatus(Struct, frozen=True, kw_only=True):
@@ -128,7 +155,7 @@ class Refused(Struct, frozen=True, tag=True):
     reason: str
 
 
-Request = Hello | SetNetworks | SetScopes | GetStatus | End
+Request = Hello | SetNetworks | SetScopes | AddSockets | GetStatus | End
 Response = Welcome | Applied | Status | Refused
 REQUESTS: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 RESPONSES: msgspec.msgpack.Decoder[Response] = msgspec.msgpack.Decoder(Response)

@@ -48,14 +48,16 @@ class ControlClient(Generic[M]):
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(connected.fileno(), self._on_readable)
 
-    def call(self, request: msgspec.Struct) -> asyncio.Future[M | None]:
+    def call(
+        self, request: msgspec.Struct, sockets: Sequence[socket.socket] = ()
+    ) -> asyncio.Future[M | None]:
         """Send a request and return a future for its response (None if the connection is lost)."""
         response: asyncio.Future[M | None] = self._loop.create_future()
         if self.lost.is_set():
             response.set_result(None)
         else:
             self._responses.append(response)
-            self.send(request)
+            self.send(request, sockets)
         return response
 
     def send(self, message: msgspec.Struct, sockets: Sequence[socket.socket] = ()) -> None:

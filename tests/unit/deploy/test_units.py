@@ -29,7 +29,7 @@ MOUNT_NAMESPACE_SETTINGS = (
 # versions.
 EXPOSURE_LIMITS = {
     "skep-manager": 2.5,
-    "skep-netproxy": 4.8,
+    "skep-netproxy": 4.9,
     "skep-agent": 5.5,
     "skep-launcher": 9.0,
 }

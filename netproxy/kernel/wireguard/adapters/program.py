@@ -21,8 +21,11 @@ from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.wireguard.core import Change, Device, parse_device, request_of
 from skep.netproxy.linux import netns
 from skep.runtime.pidfd import open_process
+from skep.runtime.privileges import limit_capabilities
 
 PROGRAM = "wireguard-go"
+# For its device, and for a port below 1024. It opens a new UDP socket when the port changes.
+CAPABILITIES = ("net_admin", "net_bind_service")
 # The directory of wireguard-go's control sockets.
 SOCKETS = Path("/var/run/wireguard")
 PROC = Path("/proc")
@@ -51,7 +54,7 @@ class UserspaceDriver:
         """
         try:
             process = subprocess.run(
-                (PROGRAM, name),
+                ("setpriv", *limit_capabilities(CAPABILITIES), "--", PROGRAM, name),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,

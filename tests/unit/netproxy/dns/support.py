@@ -11,13 +11,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
 import pytest
 
+from skep.netproxy.dns.adapters.sockets import identify_namespaces, open_scopes
 from skep.netproxy.dns.core import protocol
 from skep.netproxy.dns.core.protocol import (
     Applied,
@@ -25,6 +26,7 @@ from skep.netproxy.dns.core.protocol import (
     Hello,
     Listen,
     Request,
+    ScopeError,
     SetNetworks,
     SetScopes,
     Status,
@@ -162,6 +164,7 @@ class DnsProcess:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        directory.chmod(0o755)  # The process reads resolv.conf without privileges.
         self.control = directory / "control.sock"
         self.resolv_conf = directory / "resolv.conf"
         if not self.resolv_conf.exists():
@@ -189,8 +192,10 @@ class DnsProcess:
             return None
         return sock
 
-    def request(self, request: Request) -> protocol.Response:
-        self.socket.sendall(pack(request))
+    def request(self, request: Request, sockets: Sequence[socket.socket] = ()) -> protocol.Response:
+        data = pack(request)
+        socket.send_fds(self.socket, [data[:1]], [sock.fileno() for sock in sockets])
+        self.socket.sendall(data[1:])
         buffer = bytearray()
         while (response := next(unpack(buffer, protocol.RESPONSES), None)) is None:
             data = self.socket.recv(1 << 16)
@@ -203,14 +208,21 @@ class DnsProcess:
         response = self.request(SetNetworks(version=1, changed=changed, is_complete=True))
         assert isinstance(response, Applied), response
 
+    def set_scopes(self, *listens: Listen) -> list[ScopeError]:
+        """Send scopes and their sockets, as netproxy does, and return the errors."""
+        response = self.request(SetScopes(listen=listens, namespaces=identify_namespaces(listens)))
+        assert isinstance(response, Applied), response
+        errors: list[ScopeError] = []
+        for addition, sockets in open_scopes(listens, response.unbound, errors):
+            assert isinstance(self.request(addition, sockets), Applied)
+        return errors
+
     def listen(
         self, scope: Scope, address: str = LOOPBACK, port: int = 0, namespace: str | None = None
     ) -> int:
         """Make the process listen for a scope, and return the port."""
         listen = Listen(scope=scope, address=address, port=port, namespace=namespace)
-        response = self.request(SetScopes(listen=(listen,)))
-        assert isinstance(response, Applied)
-        assert not response.errors, response
+        assert not self.set_scopes(listen)
         return self.port(scope.scope_id)
 
     def status(self) -> Status:
@@ -225,7 +237,6 @@ class DnsProcess:
         self.socket.close()
         self.process.terminate()
         assert self.process.wait(DEADLINE_S) == 0
-        assert not self.control.exists()
         assert "level=ERROR" not in (self.directory / "state" / "dns.log").read_text()
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from skep.discovery.local import procs
 from skep.errors import Rejected, Retryable
 from skep.netproxy.dns.adapters.client import DnsClient
 from skep.netproxy.dns.core import protocol
@@ -276,6 +277,29 @@ def test_hanging_process_is_killed_and_replaced(
 
             await eventually(is_replaced)
             assert await resolve_addresses(await port_of(client, "s"), "web") == ["10.0.0.9"]
+            await client.close()
+
+    run_on_loop(work())
+
+
+def test_idle_process_that_hangs_is_replaced(
+    run_on_loop: RunOnLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("skep.netproxy.dns.adapters.connection.REQUEST_DEADLINE_S", 0.5)
+    monkeypatch.setattr("skep.netproxy.dns.adapters.client.RETRY_S", 0.05)
+    monkeypatch.setattr("skep.netproxy.dns.adapters.client.PING_S", 0.0)
+
+    async def work() -> None:
+        async with temp_state_dir() as path:
+            client = make_client(path)
+            await client.start()
+            pid = (await client.status()).pid
+            suspend(pid)
+
+            async def is_killed() -> bool:
+                return (process := procs.look_up(pid)) is None or process.state == "Z"
+
+            await eventually(is_killed)
             await client.close()
 
     run_on_loop(work())

@@ -14,6 +14,7 @@ import pytest
 
 from skep.netproxy.dns.adapters import server as server_module
 from skep.netproxy.dns.adapters.server import Server
+from skep.netproxy.dns.adapters.sockets import open_scopes
 from skep.netproxy.dns.adapters.upstream import ResolvConf, Upstream
 from skep.netproxy.dns.core.protocol import Listen, SetScopes, full_change
 from skep.netproxy.dns.core.zones import ZoneStore
@@ -119,7 +120,9 @@ def running_server(tmp_path: Path) -> Iterator[tuple[Server, int]]:
     many = record("many", *(f"10.0.7.{n}" for n in range(200)))
     names.change_networks(1, (full_change(zone("net", many)),), (), is_complete=True)
     listen = Listen(scope=scope("s", "net"), address=LOOPBACK, port=0)
-    server.apply(SetScopes(listen=(listen,)))
+    unbound = server.apply(SetScopes(listen=(listen,))).unbound
+    for addition, sockets in open_scopes((listen,), unbound, []):
+        server.add_sockets(addition, [sock.dup() for sock in sockets])
     thread = threading.Thread(target=loop.run)
     thread.start()
     try:

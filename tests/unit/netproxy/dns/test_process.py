@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from skep.domain.system_users import DNS_UID
 from skep.netproxy.dns.core import protocol
 from skep.netproxy.dns.core.protocol import (
     Applied,
@@ -26,7 +27,9 @@ from skep.netproxy.dns.core.protocol import (
 )
 from skep.netproxy.dns.core.wire import Rcode
 from skep.netproxy.dns.core.zones import NetworkChange
+from skep.netproxy.dns.main import LOG_LIMIT_BYTES
 from skep.netproxy.ipc.adapters.stream import pack, unpack
+from tests.support.privileges import Privileges, read_privileges
 from tests.unit.netproxy.dns.support import (
     AAAA,
     DEADLINE_S,
@@ -34,6 +37,7 @@ from tests.unit.netproxy.dns.support import (
     DnsProcess,
     dns_process,
     needs,
+    needs_root,
     parse_response,
     query,
     record,
@@ -209,10 +213,9 @@ def test_failed_bind_is_reported_and_the_other_scopes_work(dns: DnsProcess) -> N
             Listen(scope=scope("nowhere", "back"), address=LOOPBACK, namespace="/no/such"),
             Listen(scope=scope("fine", "back"), address=LOOPBACK, port=0),
         )
-        response = dns.request(SetScopes(listen=listens))
-    assert isinstance(response, Applied)
-    assert {error.scope_id for error in response.errors} == {"taken", "elsewhere", "nowhere"}
-    assert f"{LOOPBACK}:{taken}" in next(e.reason for e in response.errors if e.scope_id == "taken")
+        errors = dns.set_scopes(*listens)
+    assert {error.scope_id for error in errors} == {"taken", "elsewhere", "nowhere"}
+    assert f"{LOOPBACK}:{taken}" in next(e.reason for e in errors if e.scope_id == "taken")
     assert resolve(dns.port("fine"), "db").addresses == ["10.1.0.5"]
     names = ("taken", "elsewhere", "nowhere", "fine")
     assert dns.request(SetScopes(unlisten=names)) == Applied(touched=1)
@@ -229,7 +232,7 @@ def test_scope_keeps_its_sockets_until_its_address_changes(dns: DnsProcess) -> N
         connection.sendall(len(data).to_bytes(2, "big") + data)
         assert parse_response(connection.recv(512)[2:]).addresses == ["10.0.0.2"]
         moved = Listen(scope=scope("c", "back"), address="127.0.0.2", port=0)
-        assert dns.request(SetScopes(listen=(moved,))) == Applied(touched=2)
+        assert dns.request(SetScopes(listen=(moved,))) == Applied(touched=1, unbound=("c",))
         # Well below the idle timeout.
         connection.settimeout(5.0)
         assert connection.recv(1) == b""
@@ -266,6 +269,23 @@ def test_unknown_names_get_nxdomain_immediately(dns: DnsProcess) -> None:
         assert resolve(port, "unknown", AAAA).rcode == Rcode.NXDOMAIN
 
 
+@needs_root
+def test_process_has_no_privileges(dns: DnsProcess) -> None:
+    assert read_privileges(dns.process.pid) == Privileges.confined(DNS_UID)
+
+
+def test_full_log_is_rotated(tmp_path: Path) -> None:
+    (log := tmp_path / "state" / "dns.log").parent.mkdir()
+    log.touch()
+    dns = DnsProcess(tmp_path)
+    with log.open("a") as file:
+        file.write("x" * LOG_LIMIT_BYTES)
+    dns.stop()
+    assert "state=started" in log.with_suffix(".log.1").read_text()
+    assert log.read_text().startswith("at=")
+    assert "state=started" not in log.read_text()
+
+
 def test_memory_usage_is_low(dns: DnsProcess) -> None:
     status = Path(f"/proc/{dns.process.pid}/status").read_text()
     [kb] = [int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS")]
@@ -281,7 +301,6 @@ def test_state_directory_is_locked_until_process_exits_or_is_killed(tmp_path: Pa
     assert "in use" in second.stderr
     first.socket.sendall(pack(End()))
     assert first.process.wait(DEADLINE_S) == 0
-    assert not first.control.exists()
     first.socket.close()
     # A killed process leaves its socket file, which the next one replaces.
     third = DnsProcess(tmp_path)

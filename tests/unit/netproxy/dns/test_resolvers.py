@@ -7,24 +7,31 @@ points to 127.0.0.11.
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from socket import SOCK_DGRAM, SOCK_STREAM
 
 import pytest
 
-from skep.netproxy.dns.core.protocol import Applied, Listen, SetScopes
+from skep.netproxy.dns.core.protocol import UPSTREAM_SOCKETS, Listen, SetScopes
 from skep.netproxy.dns.core.resolv import resolv_conf
-from skep.netproxy.dns.core.wire import Rcode
+from skep.netproxy.dns.core.wire import Rcode, frame
+from skep.netproxy.dns.core.zones import Scope
+from skep.netproxy.linux import netns
 from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
+    LOOPBACK,
     DnsProcess,
     dns_process,
     eventually,
     needs,
     needs_root,
+    parse_response,
+    query,
     record,
     resolve,
     scope,
@@ -226,9 +233,7 @@ def test_listen_fails_until_loopback_is_up(tmp_path: Path) -> None:
             scope=scope("t", "net"), address=TASK_DNS, port=53, namespace=sandbox.namespace
         )
         # A socket bound now would always respond from 127.0.0.1.
-        response = dns.request(SetScopes(listen=(listen,)))
-        assert isinstance(response, Applied)
-        assert [error.reason for error in response.errors] == [
+        assert [error.reason for error in dns.set_scopes(listen)] == [
             f"{TASK_DNS}:53: [Errno 101] Network is unreachable"
         ]
         sandbox.run("ip", "link", "set", "lo", "up")
@@ -268,3 +273,48 @@ def test_relay_plane_listen_address_does_not_cause_forwarding_loop(tmp_path: Pat
         # The node's resolv.conf may list this process, which must not cause a loop.
         assert dns.status().resolvers == ()
         assert resolve(53, "example.org", host=host).rcode == Rcode.SERVFAIL
+
+
+def test_own_resolver_is_queried_through_reused_sockets(tmp_path: Path) -> None:
+    def bind(kind: socket.SocketKind, address: tuple[str, int]) -> socket.socket:
+        sock = stack.enter_context(
+            netns.run_inside(sandbox.namespace, lambda: socket.socket(socket.AF_INET, kind))
+        )
+        sock.settimeout(DEADLINE_S)
+        sock.bind(address)
+        return sock
+
+    def respond(message: bytes, flags: int = 0x8180) -> bytes:
+        return message[:2] + flags.to_bytes(2, "big") + message[4:]
+
+    with dns_process() as dns, task(tmp_path) as sandbox, contextlib.ExitStack() as stack:
+        udp, tcp = (bind(kind, ("127.0.0.5", 53)) for kind in (SOCK_DGRAM, SOCK_STREAM))
+        tcp.listen()
+        files = len(os.listdir(f"/proc/{dns.process.pid}/fd"))
+        own = Scope(scope_id="t", networks=(), forwards=True, resolvers=("127.0.0.5",))
+        dns.listen(own, TASK_DNS, 53, sandbox.namespace)
+        client, ports = bind(SOCK_DGRAM, (LOOPBACK, 0)), set()
+        # Each round has more pending queries than there are sockets.
+        names = [f"n{number}.example.org" for number in range(3 * UPSTREAM_SOCKETS)]
+        for _ in range(3):
+            for name in names:
+                client.sendto(query(name), (TASK_DNS, 53))
+            for message, sender in reversed([udp.recvfrom(512) for _ in names]):
+                udp.sendto(respond(message), sender)
+                ports.add(sender[1])
+            responses = [parse_response(client.recv(512)) for _ in names]
+            assert {(r.question, r.rcode) for r in responses} == {((n, 1, 1), 0) for n in names}
+        assert len(ports) > UPSTREAM_SOCKETS
+
+        stream = bind(SOCK_STREAM, (LOOPBACK, 0))
+        stream.connect((TASK_DNS, 53))
+        for name in names:
+            stream.sendall(frame(query(name)))
+            message, sender = udp.recvfrom(512)
+            udp.sendto(respond(message, 0x8380), sender)  # Truncated.
+            with tcp.accept()[0] as connection:
+                connection.sendall(frame(respond(connection.recv(512)[2:])))
+                response = parse_response(stream.recv(512)[2:])
+            assert (response.rcode, response.is_truncated) == (0, False)
+        dns.request(SetScopes(unlisten=("t",)))
+        assert len(os.listdir(f"/proc/{dns.process.pid}/fd")) == files
