@@ -17,6 +17,7 @@ SKEP, DOCKER = "Skep", "Docker"
 _MODULES = {
     "skep.manager.main": "manager",
     "skep.worker.main": "agent",
+    "skep.worker.engine.adapters.http_probe": "probes",
     "skep.worker.launcher": "launcher",
     "skep.netproxy.main": "netproxy",
     "skep.netproxy.dns.main": "DNS",

@@ -21,6 +21,7 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import PROCESS, HealthCheck, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
 from skep.worker.adapters.filling import ConfinedFiller
+from skep.worker.engine.adapters.http_prober import HttpProber
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.engine import DockerEngine
@@ -147,7 +148,9 @@ class Bench:
             storage=self.storage,
             filler=self.filler,
         )
-        return DockerEngine(self.env, DockerApi(self.env, self.dockerd.url), setting)
+        return DockerEngine(
+            self.env, DockerApi(self.env, self.dockerd.url), setting, HttpProber(self.env.clock)
+        )
 
     async def run(self, task_id: str, *command: str, **more: Any) -> TaskId:
         """Prepare and start a task."""

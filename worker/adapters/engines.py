@@ -76,7 +76,7 @@ class Engines:
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
         self.docker: DockerEngine | None = None
         if settings.docker:
-            self.docker = _create_docker_engine(env, settings, network, dependencies, self.storage)
+            self.docker = _create_docker_engine(env, settings, self, dependencies)
         engines: dict[str, Engine] = {self.process.name: self.process}
         if self.docker is not None:
             engines[self.docker.name] = self.docker
@@ -140,11 +140,7 @@ def _create_host_paths(env: Env, settings: EngineSettings) -> HostPaths:
 
 
 def _create_docker_engine(
-    env: Env,
-    settings: EngineSettings,
-    network: TaskNetwork,
-    dependencies: Dependencies,
-    storage: Storage,
+    env: Env, settings: EngineSettings, engines: Engines, dependencies: Dependencies
 ) -> DockerEngine:
     # Imported lazily: the Docker client needs 15 MB of memory, which nodes without containers can
     # save.
@@ -159,11 +155,11 @@ def _create_docker_engine(
     setting = DockerEngineConfig(
         owner,
         places,
-        network,
+        engines.network,
         dependencies,
         settings.cleanup,
-        storage,
+        engines.storage,
         filler,
         _create_host_paths(env, settings),
     )
-    return DockerEngine(env, DockerApi(env, settings.docker), setting)
+    return DockerEngine(env, DockerApi(env, settings.docker), setting, engines.process.prober)

@@ -1,10 +1,13 @@
-"""Runs a built-in HTTP or TCP probe once, without starting a process."""
+"""Runs a built-in HTTP or TCP probe once.
+
+The agent only connects to the task. A separate process without privileges reads the response.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import importlib
 import os
+import socket
 
 from skep.domain.base import SECOND_NS
 from skep.domain.ingress import PING_PROBE
@@ -12,21 +15,20 @@ from skep.domain.spec.probes import ProbeTarget, parse_probe
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Retryable
 from skep.runtime.env import Clock
+from skep.worker.engine.adapters.http_prober import HttpProber
 from skep.worker.engine.adapters.probe_sockets import (
-    BoundedSocket,
     ProbedTask,
     is_still_listening,
     open_sockets,
 )
 from skep.worker.engine.adapters.work import BackgroundWork
 
-_HTTP_MODULE = "skep.worker.engine.adapters.http_probe"
 # The router's response is a few headers and "OK".
 _PING_LIMIT_BYTES = 4096
 
 
 async def run(
-    clock: Clock, work: BackgroundWork, task: ProbedTask, check: HealthCheck
+    clock: Clock, work: BackgroundWork, prober: HttpProber, task: ProbedTask, check: HealthCheck
 ) -> str | None:
     """Run a probe. Return None if it passes in time, and the reason for the failure otherwise.
 
@@ -36,9 +38,6 @@ async def run(
     target = parse_probe(*check.test)
     timeout_s = check.timeout_ns / SECOND_NS
     try:
-        if target.scheme and target != PING_PROBE:
-            # Importing aiohttp takes 250 ms and 15 MB, which most agents without Docker never need.
-            await work.in_thread(importlib.import_module, _HTTP_MODULE)
         sockets = await _open(work, task, target.port)
     except PermissionError:
         raise Retryable(
@@ -47,8 +46,11 @@ async def run(
         ) from None
     except (OSError, RuntimeError) as error:  # RuntimeError: no thread could be started.
         raise Retryable(str(error)) from None
+    deadline = clock.now() + timeout_s
     try:
         address, failure = await clock.within(timeout_s, _try_addresses(sockets, target))
+        if address and target.scheme and target != PING_PROBE:
+            failure = await prober.get(sockets[address], target, max(deadline - clock.now(), 0.0))
     except TimeoutError:
         return f"timed out after {timeout_s:g} s"
     finally:
@@ -60,7 +62,7 @@ async def run(
     return failure
 
 
-async def _open(work: BackgroundWork, task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
+async def _open(work: BackgroundWork, task: ProbedTask, port: int) -> dict[str, socket.socket]:
     opening = work.spawn("probe-sockets", work.in_thread(open_sockets, task, port))
     try:
         return await asyncio.shield(opening)
@@ -69,18 +71,18 @@ async def _open(work: BackgroundWork, task: ProbedTask, port: int) -> dict[str, 
         raise
 
 
-def _abandon(opening: asyncio.Task[dict[str, BoundedSocket]]) -> None:
+def _abandon(opening: asyncio.Task[dict[str, socket.socket]]) -> None:
     if not opening.cancelled() and opening.exception() is None:
         _close(opening.result())
 
 
-def _close(sockets: dict[str, BoundedSocket]) -> None:
+def _close(sockets: dict[str, socket.socket]) -> None:
     for client in sockets.values():
         client.close()
 
 
 async def _try_addresses(
-    sockets: dict[str, BoundedSocket], target: ProbeTarget
+    sockets: dict[str, socket.socket], target: ProbeTarget
 ) -> tuple[str, str | None]:
     """Return the first address that accepts a connection, or "", and the failure, if any."""
     failure = _not_listening(target)
@@ -88,10 +90,6 @@ async def _try_addresses(
         try:
             if target == PING_PROBE:
                 return address, await _ping_router(client, address)
-            if target.scheme:
-                from skep.worker.engine.adapters.http_probe import get
-
-                return address, await get(client, address, target)
             await asyncio.get_running_loop().sock_connect(client, (address, target.port))
         except OSError as error:
             failure = f"cannot connect to port {target.port}: {os.strerror(error.errno or 0)}"
@@ -100,8 +98,8 @@ async def _try_addresses(
     return "", failure
 
 
-async def _ping_router(client: BoundedSocket, address: str) -> str | None:
-    """Probe the ingress router without aiohttp, which its nodes would otherwise have to load."""
+async def _ping_router(client: socket.socket, address: str) -> str | None:
+    """Probe the ingress router. Reading its status code is not worth a process on every node."""
     loop = asyncio.get_running_loop()
     await loop.sock_connect(client, (address, PING_PROBE.port))
     await loop.sock_sendall(client, f"GET {PING_PROBE.path} HTTP/1.0\r\n\r\n".encode())

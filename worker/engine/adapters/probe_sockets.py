@@ -13,7 +13,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from skep.errors import Retryable
 from skep.worker.engine.core.listeners import (
@@ -26,14 +26,11 @@ from skep.worker.engine.core.listeners import (
 
 T = TypeVar("T")
 
-# A task cannot make the agent read more than this per connection, including headers and TLS.
-RECEIVE_LIMIT_BYTES = 128 * 1024
 # Servers open their listening sockets early, so these have low descriptor numbers.
 DESCRIPTORS_LIMIT = 4096
 # Only a task that keeps reopening its sockets reaches this number of cached inodes.
 CACHE_LIMIT = 1024
 
-_READ_BYTES = 16 * 1024
 _DATAGRAM_BYTES = 64 * 1024
 _NETLINK_SOCK_DIAG = 4
 _CLONE_NEWNET = 0x40000000
@@ -52,31 +49,7 @@ class ProbedTask:
     """A cache of the listening sockets that were found to belong to the task."""
 
 
-class BoundedSocket(socket.socket):
-    """A socket that fails after it has received `RECEIVE_LIMIT_BYTES`."""
-
-    _received_bytes = 0
-
-    @property
-    def is_exhausted(self) -> bool:
-        """Whether the limit has been reached."""
-        return self._received_bytes >= RECEIVE_LIMIT_BYTES
-
-    def recv(self, size: int, flags: int = 0, /) -> bytes:
-        """See `recv_into`."""
-        buffer = bytearray(min(size, _READ_BYTES))
-        return bytes(buffer[: self.recv_into(buffer, 0, flags)])
-
-    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        """Receive into a buffer. Raises OSError with EMSGSIZE once the limit has been reached."""
-        if self.is_exhausted:
-            raise OSError(errno.EMSGSIZE, "the response is too large")
-        count = super().recv_into(buffer, min(nbytes or len(buffer), _READ_BYTES), flags)
-        self._received_bytes += count
-        return count
-
-
-def open_sockets(task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
+def open_sockets(task: ProbedTask, port: int) -> dict[str, socket.socket]:
     """Return an unconnected socket for each address at which the task listens on a port.
 
     Raises:
@@ -107,12 +80,12 @@ def _run_in(namespace: str, work: Callable[[], T]) -> T:
         return thread.submit(enter_and_work).result()
 
 
-def _open_sockets(task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
+def _open_sockets(task: ProbedTask, port: int) -> dict[str, socket.socket]:
     sockets = {}
     with contextlib.ExitStack() as opened:
         for address in _find_addresses(task, _list_listeners(port), port):
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
-            client = opened.enter_context(BoundedSocket(family))
+            client = opened.enter_context(socket.socket(family))
             client.setblocking(False)
             try:
                 # With IP_FREEBIND, a task can listen on another host's address. Binding to the

@@ -306,7 +306,7 @@ def test_daemons_have_no_other_http_client() -> None:
         for path in (ROOT / package).rglob("*.py")
         if client.search(path.read_text())
     ]
-    # Probes connect only to a task, and their socket limits the size of the response.
+    # Probes connect only to a task, from a separate process that limits the response.
     # A queue URL is fetched by a separate process, with limits on its output and run time.
     assert sorted(files) == [
         "skep/rpc/boundedhttp.py",

@@ -25,6 +25,7 @@ from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution
+from skep.worker.engine.adapters.http_prober import HttpProber
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import cgroups, execution, probe, task_ops, volumes
@@ -92,8 +93,11 @@ ID_IN_USE_ERROR = "id already in use"
 class DockerEngine:
     """An `Engine` that runs tasks as containers. Create, use and close it on one event loop."""
 
-    def __init__(self, env: Env, api: DockerApi, config: DockerEngineConfig) -> None:
+    def __init__(
+        self, env: Env, api: DockerApi, config: DockerEngineConfig, prober: HttpProber
+    ) -> None:
         self._env = env
+        self._prober = prober
         self._api = api
         self._config = config
         self._network = config.network
@@ -310,7 +314,9 @@ class DockerEngine:
             return probe.NOT_RUNNING
         if health.is_builtin:
             probed = probe.describe(task.record, task.known_listeners)
-            return await builtin_probe.run(self._env.clock, self._work, probed, health)
+            return await builtin_probe.run(
+                self._env.clock, self._work, self._prober, probed, health
+            )
         check = expand_check(task.record, health)
         return await probe.run(self._api, self._env, self._work, task.record.container_id, check)
 
@@ -385,6 +391,7 @@ class DockerEngine:
         if self._is_closed:
             return
         self._is_closed = True
+        self._prober.close()
         if self.cleaner is not None:
             await self.cleaner.close()
         long_running = [task.stopping for task in self._tasks] + [self._watching]

@@ -24,6 +24,7 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import builtin_probe
+from skep.worker.engine.adapters.http_prober import HttpProber
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import EXIT_KILLED
@@ -106,6 +107,7 @@ class ProcessEngine:
         self._sweeper = Sweeper(env, self._work.in_thread)
         self._logs = LogRotator(env)
         self.leftovers = ProcessLeftovers((str(self._root),), self._tasks, self._logs, self._work)
+        self.prober = HttpProber(env.clock)
         self._is_closed = False
 
     @property
@@ -196,7 +198,7 @@ class ProcessEngine:
             return task.problem or "the task is not running"
         if health.is_builtin:
             clock, probed = self._env.clock, probe.describe(task)
-            failure = await builtin_probe.run(clock, self._work, probed, health)
+            failure = await builtin_probe.run(clock, self._work, self.prober, probed, health)
         else:
             failure = await self._run_check_command(task, health)
         return failure or await openfiles.scan_once(task, health.test, self._work, self._env.clock)
@@ -293,6 +295,7 @@ class ProcessEngine:
             task.unwatch()
             task.close_output()
         self._logs.close()
+        self.prober.close()
         await self._network.close()
 
     # ------------------------------------------------------------------------ finding tasks

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
+import signal
 import socket
 import sys
 from collections.abc import Iterator
@@ -14,17 +16,23 @@ import pytest
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck
+from skep.domain.system_users import PROBE_UID
 from skep.errors import Retryable
+from skep.netproxy.router.adapters.default_certificate import self_signed
+from skep.worker.engine.adapters import http_prober
 from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.process.adapters import probe as probe_module
+from tests.support.privileges import Privileges, read_privileges
+from tests.support.suspended import suspend
 from tests.unit.worker.engine.process.adapters.harness import Harness, eventually, run_with_harness
 
 pytestmark = pytest.mark.process
 T1 = TaskId("t1")
 
-# The arguments are the address, the port, and a file to create once the server is listening.
+# The arguments are the address, the port, a file to create once the server is listening, and
+# optionally a certificate.
 SERVER = r"""
-import contextlib, itertools, socket, sys, threading
+import contextlib, itertools, socket, ssl, sys, threading
 address, port, marker = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 server = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
 server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -41,11 +49,17 @@ RESPONSES = {
     b"/redirect": lambda: [b"HTTP/1.1 302 Found\r\nLocation: /error\r\nContent-Length: 0\r\n\r\n"],
     b"/long-body": lambda: itertools.chain([OK + b"\r\n"], itertools.repeat(b"x" * 4096)),
     b"/long-head": lambda: itertools.repeat(b"HTTP/1.1 102 Processing\r\n\r\n" * 100),
+    b"/hints": lambda: [b"HTTP/1.1 103 Early Hints\r\n\r\n" + OK + b"Content-Length: 0\r\n\r\n"],
+    b"/chunks": lambda: [OK + b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"],
     b"/stall": lambda: [OK + b"Content-Length: 9\r\n\r\n"],
     b"/silent": lambda: [],
     b"/other": lambda: [b"-ERR unknown command\r\n\r\n"],
 }
 def serve(connection):
+    if sys.argv[4:]:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(sys.argv[4])
+        connection = context.wrap_socket(connection, server_side=True)
     with connection, contextlib.suppress(OSError, LookupError):
         for chunk in RESPONSES[connection.recv(4096).split()[1]]():
             connection.sendall(chunk)
@@ -69,9 +83,11 @@ def foreign() -> Iterator[socket.socket]:
             server.accept()
 
 
-async def serve(harness: Harness, address: str, port: int) -> None:
+async def serve(harness: Harness, address: str, port: int, *certificate: str) -> None:
     marker = harness.root / "listening"
-    await harness.run("t1", sys.executable, "-ISc", SERVER, address, str(port), str(marker))
+    await harness.run(
+        "t1", sys.executable, "-ISc", SERVER, address, str(port), str(marker), *certificate
+    )
     await eventually(marker.exists)
 
 
@@ -89,7 +105,15 @@ def test_http_responses(
     async def body(harness: Harness) -> None:
         await serve(harness, "127.0.0.1", port)
         monkeypatch.delattr(probe_module, "spawn")
-        for path in ("/a%2Fb?c=d", "/newlines", "/policy", "/redirect", "/long-body"):
+        for path in (
+            "/a%2Fb?c=d",
+            "/newlines",
+            "/policy",
+            "/redirect",
+            "/long-body",
+            "/hints",
+            "/chunks",
+        ):
             assert await probe(harness, "HTTP", f"{port}{path}") is None, path
         for path, output in {
             "/error": "HTTP status 503: no quorum",
@@ -102,6 +126,61 @@ def test_http_responses(
             result = await probe(harness, "HTTP", f"{port}{path}", timeout_s=0.05)
             assert result == "timed out after 0.05 s"
         assert await probe(harness, "HTTP", f"https://localhost:{port}") is not None
+
+    run_with_harness(tmp_path, body)
+
+
+def test_https(tmp_path: Path, foreign: socket.socket) -> None:
+    port = foreign.getsockname()[1]
+    (certificate := tmp_path / "certificate.pem").write_text("".join(self_signed()))
+
+    async def body(harness: Harness) -> None:
+        await serve(harness, "127.0.0.1", port, str(certificate))
+        url = f"https://localhost:{port}"
+        for path in ("/policy", "/long-body"):
+            assert await probe(harness, "HTTP", url + path) is None
+        assert "503: no quorum" in str(await probe(harness, "HTTP", f"{url}/error"))
+        assert "without a response" in str(await probe(harness, "HTTP", f"{url}/close"))
+
+    run_with_harness(tmp_path, body)
+
+
+def test_failure_of_the_probe_process_does_not_fail_the_task(
+    tmp_path: Path, foreign: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = foreign.getsockname()[1]
+
+    async def start_process(harness: Harness) -> int:
+        assert await probe(harness, "HTTP", f"{port}/newlines") is None
+        assert harness.engine.prober.pid is not None
+        return harness.engine.prober.pid
+
+    async def body(harness: Harness) -> None:
+        await serve(harness, "127.0.0.1", port)
+        assert await probe(harness, "TCP", str(port)) is None
+        assert harness.engine.prober.pid is None
+        hung = await start_process(harness)
+        if os.geteuid() == 0:
+            assert read_privileges(hung) == Privileges.confined(PROBE_UID)
+        suspend(hung)
+        with monkeypatch.context() as patch:
+            patch.setattr(http_prober, "GRACE_S", 0.0)
+            with pytest.raises(Retryable, match="did not respond"):
+                await probe(harness, "HTTP", f"{port}/newlines", timeout_s=0.5)
+
+        killed = await start_process(harness)
+        assert killed != hung
+        await eventually(lambda: len(os.listdir(f"/proc/{killed}/task")) == 1)
+        pending = asyncio.ensure_future(probe(harness, "HTTP", f"{port}/silent"))
+        await eventually(lambda: len(os.listdir(f"/proc/{killed}/task")) == 2)
+        os.kill(killed, signal.SIGKILL)
+        with pytest.raises(Retryable, match="exited without a result"):
+            await pending
+        os.waitid(os.P_PID, killed, os.WEXITED | os.WNOWAIT)
+
+        monkeypatch.setattr(http_prober, "IDLE_S", 0.0)
+        assert await probe(harness, "HTTP", f"{port}/newlines") is None
+        await eventually(lambda: harness.engine.prober.pid is None)
 
     run_with_harness(tmp_path, body)
 
