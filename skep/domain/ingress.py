@@ -84,6 +84,14 @@ def has_default_check(spec: ServiceSpec) -> bool:
     return flag.endswith(f":{PING_PORT}") and check == default_check(program, flag)
 
 
+def has_default_user(spec: ServiceSpec) -> bool:
+    """Return whether a service is the router, and no admin has chosen its user.
+
+    Each agent then runs it with the least privileges that work on its node and engine.
+    """
+    return is_router(spec) and not spec.task.run.user
+
+
 def survives_drain(spec: ServiceSpec) -> bool:
     """Return whether a service keeps running on a node that is drained or paused.
 

@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 
+from skep.domain import ingress
 from skep.domain.base import SECOND_NS, TaskId, pairs, replace
 from skep.domain.messages.session import FileKind
 from skep.domain.rows.states import DesiredState
@@ -29,6 +30,7 @@ from skep.domain.spec.container import ContainerSpec, Device, PullPolicy, Ulimit
 from skep.domain.spec.service import HealthCheck, Resources
 from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import FileReference, Mount, MountKind
+from skep.domain.system_users import ROUTER_UID
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
 from skep.worker.engine.core.check_output import NotExecutable
@@ -56,6 +58,7 @@ from tests.support.dockerd import (
 )
 from tests.support.local_cluster import is_alive
 from tests.support.netns import run_in
+from tests.support.privileges import Privileges, read_privileges
 
 pytestmark = pytest.mark.process
 
@@ -897,6 +900,25 @@ def test_health_check_runs_inside_container(tmp_path: Path, docker: Dockerd) -> 
         await eventually(lambda: "4321" not in str(docker.get("/containers/web.3.t1/top")))
         await bench.engine.stop(T1)
         assert await probe("CMD", "true") == "the task is not running"
+
+    on_bench(tmp_path, docker, body)
+
+
+@pytest.mark.parametrize(("runtime", "uid"), [("", ROUTER_UID), ("runc", 0)])
+def test_router_binds_a_privileged_port_with_one_capability(
+    tmp_path: Path, docker: Dockerd, runtime: str, uid: int
+) -> None:
+    async def body(bench: Bench) -> None:
+        container = ContainerSpec(network_mode="host", runtime=runtime)
+        task = assignment("t1", "httpd", "-f", "-p", "127.0.0.78:81", container=container)
+        task = replace(task, spec=replace(task.spec, labels=((ingress.ROUTER, "true"),)))
+        await bench.engine.prepare(task, NODE)
+        pid = (await bench.engine.start(T1)).pid
+        while failure := await bench.engine.probe(T1, HealthCheck(test=("TCP", "81"))):
+            assert "not listening" in failure
+            await asyncio.sleep(0.01)
+        assert pid is not None
+        assert read_privileges(pid) == Privileges.confined(uid, "NET_BIND_SERVICE")
 
     on_bench(tmp_path, docker, body)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 
 import pytest
@@ -12,13 +13,14 @@ from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.topology import Topology
 from tests.topologies.test_dns_page import NAME, SERVICE, TIMEOUT, WITHIN_S
 
-HOME = "/var/lib/root"
+# The router's user must be able to write to this directory.
+HOME = "/var/lib/router"
 # Logs each invocation, and waits while the file `pause` exists.
 WRAPPER = f"""\
 #!/bin/sh
 echo "$1" >>{HOME}/invocations
 while [ -e {HOME}/pause ]; do touch {HOME}/paused; sleep 0.1; done
-exec {{}} "$@"
+exec {HOME}/traefik "$@"
 """
 ROUTER_PID = "$(pgrep -ox traefik)"
 NETPROXY_PID = "$(cat /run/units/skep-netproxy.pid)"
@@ -34,7 +36,10 @@ def serve_site(topology: Topology, node: Machine) -> Machine:
     """Create a cluster on the node, and wait until its router serves a site."""
     node.skep("init")
     wrapper = node.disk / HOME[1:] / "router"
-    wrapper.write_text(WRAPPER.format(install_traefik()))
+    wrapper.parent.mkdir()
+    wrapper.parent.chmod(0o777)
+    shutil.copy(install_traefik(), wrapper.with_name("traefik"))
+    wrapper.write_text(WRAPPER)
     wrapper.chmod(0o755)
     node.skep("ingress", "enable", "--program", f"{HOME}/router")
     node.deploy("shop", {"services": {"web": SERVICE}})

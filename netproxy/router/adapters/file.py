@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import json
 import logging
 import os
+import stat
 from pathlib import Path
 
 from skep.domain.ingress import APPLIED_PATH, PING
+from skep.domain.system_users import ROUTER_UID
 from skep.netproxy.router.core.services import certificates_file
 from skep.netproxy.router.core.split import PARENT_SUFFIX, define_parents
 
@@ -32,6 +35,7 @@ class RouterFile:
             # Traefik exits if this file is missing.
             _replace(self._path, self._base)
             return
+        share_with_router(self._path, 0o640)
         with contextlib.suppress(ValueError, AttributeError):
             content = json.loads(self._path.read_bytes())
             http = content.pop("http", {})
@@ -83,10 +87,26 @@ class RouterFile:
             log.error("router=%s certificates=unsaved why=%r", self._path, str(error))
 
 
+def share_with_router(path: Path, mode: int) -> None:
+    """Set a file's mode, and grant its group permissions to the router. Raises OSError.
+
+    The router never owns a file, so it cannot change one. If netproxy cannot use the router's
+    group, the router runs as netproxy's user, and the file stays private.
+    """
+    try:
+        os.chown(path, -1, ROUTER_UID)
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EINVAL):
+            raise
+        mode &= stat.S_IRWXU
+    path.chmod(mode)
+
+
 def _replace(path: Path, data: bytes) -> None:
-    """Atomically replace a file that Traefik watches, making it readable only by its owner."""
+    """Atomically replace a file that Traefik watches, which only the router may read."""
     temporary = path.with_suffix(".new")
     temporary.unlink(missing_ok=True)
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(data)
+    share_with_router(temporary, 0o640)
     temporary.rename(path)

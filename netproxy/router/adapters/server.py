@@ -24,7 +24,7 @@ from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.counters import RequestCounters
 from skep.netproxy.router.adapters.default_certificate import self_signed
-from skep.netproxy.router.adapters.file import RouterFile
+from skep.netproxy.router.adapters.file import RouterFile, share_with_router
 from skep.netproxy.router.core import headertimeout
 from skep.netproxy.router.core.services import (
     API_VERSION,
@@ -100,12 +100,15 @@ class RouterServer:
 
     async def start(self) -> None:
         """Write the router's files and start listening. Raises OSError on failure."""
-        self._directory.mkdir(mode=0o700, exist_ok=True)
         for name, text in headertimeout.FILES.items():
-            (self._directory / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for parent in reversed(Path(name).parents):
+                (self._directory / parent).mkdir(mode=0o700, exist_ok=True)
+                share_with_router(self._directory / parent, 0o750)
             (self._directory / name).write_text(text)
+            share_with_router(self._directory / name, 0o640)
         self._file.open()
         listening = unixsocket.bind(self._directory / ROUTER_SOCKET)
+        share_with_router(self._directory / ROUTER_SOCKET, 0o660)
         self._servers.append(
             await asyncio.start_unix_server(
                 self._serve_router, sock=listening, **unixsocket.KEEP_PATH

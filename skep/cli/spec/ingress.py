@@ -77,7 +77,6 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
         args=_arguments(router, directory, host, ping),
         env=GO_SETTINGS,
         working_dir=directory,
-        user="" if shares_machine or is_container else "root",
         stop_grace_ns=GRACE_NS,
         health=ingress.default_check(program, ping),
         mounts=(mount,) if is_container else (),

@@ -35,7 +35,7 @@ def test_the_router_listens_on_all_addresses_of_its_node() -> None:
     assert "--entryPoints.web.address=:80" in run.args
     assert "--entryPoints.ping.address=127.0.0.1:7419" in run.args
     assert "--providers.swarm.endpoint=unix:///proc/self/cwd/services.sock" in run.args
-    assert (run.user, run.container.network_mode) == ("root", "host")
+    assert ingress.has_default_user(spec)
     assert run.working_dir == "{{.Node.Router}}"
     assert is_router(spec)
     assert ports_of(spec) == (80, 443)

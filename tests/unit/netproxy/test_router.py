@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -22,6 +23,7 @@ from skep.domain.messages.endpoints import (
     ServiceEndpoints,
 )
 from skep.domain.rows.objects import Attachment
+from skep.domain.system_users import ROUTER_UID
 from skep.netproxy.core.addressing import Addressing, KernelAddressing, RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters import server as module
@@ -208,7 +210,9 @@ def test_router_reads_from_a_dedicated_directory(tmp_path: Path) -> None:
             # The router may be restarting.
             server.set_files(RouterFiles(is_local=False))
             assert json.loads((directory / ROUTER_FILE).read_text())["tls"] == tls
-            assert (directory / ROUTER_FILE).stat().st_mode & 0o777 == 0o600
+            status = (directory / ROUTER_FILE).stat()
+            expected = (ROUTER_UID, 0o640) if os.geteuid() == 0 else (os.getegid(), 0o600)
+            assert (status.st_gid, status.st_mode & 0o777) == expected
             connection = await connect_as_router(directory)
             assert await http_get(*connection, "/_ping") == "OK"
             services = json.loads(await http_get(*connection, "/v1.44/services"))

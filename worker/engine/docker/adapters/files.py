@@ -25,7 +25,7 @@ from skep.worker.engine.docker.core.records import (
     decode_record,
     encode_record,
 )
-from skep.worker.engine.docker.runtime.create import CGROUP_SUFFIX
+from skep.worker.engine.docker.runtime.create import AMBIENT, CGROUP_SUFFIX
 
 RUN_DIR = Path("/run/skep")
 # Skep's OCI runtime reads the links from this directory.
@@ -168,14 +168,14 @@ class ContainerFiles:
 
     def link(self, record: ContainerRecord) -> None:
         """Create the network namespace and cgroup symlinks for the OCI runtime."""
-        if not record.namespace:
+        if not (record.namespace or record.has_ambient_capabilities):
             return
         links, name = self._paths.links, record.container_id
         links.mkdir(parents=True, exist_ok=True, mode=0o755)
         if record.cgroup_parent:
             _link(links / f"{name}{CGROUP_SUFFIX}", record.cgroup_parent)
         # The runtime requires this link, so create it last.
-        _link(links / name, record.namespace)
+        _link(links / name, record.namespace or AMBIENT)
 
     def unlink(self, container_id: str) -> None:
         """Remove the links created by `link`."""

@@ -16,6 +16,7 @@ from typing import Any
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
 from skep.domain.fairness import account_of
+from skep.domain.ingress import has_default_user
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.node_limits import file_cost_bytes
@@ -38,6 +39,7 @@ from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.preflight import PreflightChecker
 from skep.worker.engine.docker.adapters.project import ProjectMounter
+from skep.worker.engine.docker.adapters.router import confine_router
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
@@ -122,6 +124,8 @@ class Preparer:
         if not assignment.principal.is_admin:
             check_expanded_run(assignment.spec.task.run, run)
         reject_unsupported(run, capabilities.unsupported)
+        if has_default_user(assignment.spec):
+            run = await confine_router(self.api, assignment.spec, run)
         if self.config.host_paths is not None:
             run = await self.config.host_paths.prepare(assignment, run)
         files = self._collect_files(run, values)

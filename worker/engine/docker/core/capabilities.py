@@ -63,6 +63,8 @@ class EngineCapabilities:
     """
     confines_copies: bool = False
     """Whether the engine populates a volume on first mount without ever writing outside it."""
+    has_ambient_capabilities: bool = False
+    """Whether a container's user gets the added capabilities even if it is not root."""
 
 
 def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
@@ -89,6 +91,7 @@ def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
             stops_before_removal=True,
             has_log_defaults=False,
             confines_copies=True,
+            has_ambient_capabilities=True,
         )
     return EngineCapabilities(
         architecture=architecture, unsupported=_unsupported(str(version.get("ApiVersion", "")))

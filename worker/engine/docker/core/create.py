@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.ingress import has_default_user
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.engine import container_to_engine
@@ -104,6 +105,9 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         cgroup_parent=cgroup_parent(inputs.attached.cgroup),
         steps=len(per_replica(inputs.run.pre_start)),
         values=inputs.values,
+        has_ambient_capabilities=(
+            has_default_user(inputs.assignment.spec) and inputs.run.container.runtime == RUNTIME
+        ),
     )
 
 

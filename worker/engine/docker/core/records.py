@@ -71,6 +71,8 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """Whether the anonymous volumes were known to be retained when the container was created."""
     is_reclaimed: bool = False
     """Whether the task's containers were removed to free disk space."""
+    has_ambient_capabilities: bool = False
+    """Whether Skep's runtime gives the container's capabilities to its user, who is not root."""
 
     @property
     def may_hold_data(self) -> bool:

@@ -5,6 +5,9 @@ network namespace. A container without that link is rejected, because it must ne
 network. A second link names the parent cgroup, if virtual IPs require one. The hook that Docker 27
 and earlier use to pass the namespace to libnetwork is removed.
 
+The ingress router's link has the target `AMBIENT` instead. It keeps the engine's network, and its
+user gets the container's capabilities, which Docker grants only to root.
+
 This file is installed on the dockerd host and runs without Skep. It keeps imports to a minimum,
 because it delays every container start.
 """
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 
 LINKS = "/run/skep/containers"
 CGROUP_SUFFIX = ".cgroup"
+AMBIENT = "ambient"
 DOCKER_HOOK = "libnetwork-setkey"
 NS_GET_NSTYPE = 0xB703
 CLONE_NEWNET = 0x40000000
@@ -76,7 +80,10 @@ def patch_bundle(bundle: str, container_id: str) -> bool:
     with open(path, encoding="utf-8") as file:
         config = json.load(file)
     parent = read_cgroup_parent(container_id)
-    patch_config(config, read_namespace(container_id), parent and f"{parent}/{container_id}")
+    if (namespace := read_namespace(container_id)) == AMBIENT:
+        make_capabilities_ambient(config)
+    else:
+        patch_config(config, namespace, parent and f"{parent}/{container_id}")
     temporary = path + ".skep"
     with open(temporary, "w", encoding="utf-8") as file:
         json.dump(config, file)
@@ -93,7 +100,7 @@ def read_cgroup_parent(container_id: str) -> str:
 
 
 def read_namespace(container_id: str) -> str:
-    """Return the path of the container's network namespace."""
+    """Return the path of the container's network namespace, or `AMBIENT`."""
     link, short_id = os.path.join(LINKS, container_id), container_id[:12]
     try:
         target = os.readlink(link)
@@ -102,6 +109,8 @@ def read_namespace(container_id: str) -> str:
             f"no network namespace found for container {short_id}: this runtime only supports "
             "containers started by the Skep agent"
         ) from None
+    if target == AMBIENT:
+        return target
     try:
         fd = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
@@ -132,6 +141,13 @@ def patch_config(config: dict[str, Any], namespace: str, cgroup: str = "") -> No
     hooks = config.get("hooks") or {}
     for name, entries in hooks.items():
         hooks[name] = [entry for entry in entries or [] if DOCKER_HOOK not in entry.get("args", [])]
+
+
+def make_capabilities_ambient(config: dict[str, Any]) -> None:
+    """Let the container's process keep the capabilities of its bounding set as any user."""
+    sets = config["process"].setdefault("capabilities", {})
+    for name in ("permitted", "effective", "inheritable", "ambient"):
+        sets[name] = sets.get("bounding", [])
 
 
 def remove_stale_state(root: str | None, container_id: str) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep.domain.base import Pairs, TaskId, lookup, pairs
+from skep.domain.ingress import has_default_user
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import check_expanded_run
@@ -22,6 +23,7 @@ from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.process.adapters import files, host, users
 from skep.worker.engine.process.adapters.cgroup import Cgroups
+from skep.worker.engine.process.adapters.router import confine_router
 from skep.worker.engine.process.core.checks import check_spec
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, NOBODY_UID
 from skep.worker.engine.process.core.records import (
@@ -85,6 +87,8 @@ class Preparer:
         path = lookup(record.env, "PATH") or DEFAULT_PATH
         host.check_executable(record.argv[0], path, record.working_dir, record.user)
         try:
+            if has_default_user(assignment.spec):
+                record = confine_router(record)
             if record.has_own_names:
                 host.ensure_dns_files()
                 files.write_dns_files(directory, attached.resolv_conf, _hosts(assignment, attached))
@@ -105,7 +109,7 @@ class Preparer:
         run = expand_run(spec.run, values)
         if not assignment.principal.is_admin:
             check_expanded_run(spec.run, run)
-        default = self.defaults.user
+        default = "" if has_default_user(assignment.spec) else self.defaults.user
         if not default and assignment.is_preview and os.geteuid() == 0:
             default = "nobody"
         user = users.resolve_task_user(run.user, default, assignment.task.uid)

@@ -14,6 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from skep.domain.options.confinement import COMMON_USERS
+from skep.domain.system_users import SYSTEM_UIDS
+from skep.errors import Rejected
 from skep.runtime.beneath import walk_beneath
 from skep.worker.engine.process.adapters import host
 from skep.worker.engine.process.core.records import UserIds
@@ -34,6 +36,12 @@ def resolve_task_user(requested: str, default: str, uid: int) -> UserIds | None:
         Rejected: The user does not exist or cannot be used on this node.
     """
     user = host.resolve_user(requested or default)
+    if user is not None and not SYSTEM_UIDS.isdisjoint((user.uid, user.gid, *user.groups)):
+        raise Rejected(
+            f'cannot run as user "{requested or default}": its user or group ID is reserved for '
+            "Skep's processes; choose another user",
+            field=host.USER_FIELD,
+        )
     if (
         user is None
         or not uid

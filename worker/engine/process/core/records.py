@@ -76,6 +76,14 @@ class TaskMount(Struct, frozen=True, kw_only=True):
     options: str
 
 
+class ExposedPath(Struct, frozen=True, kw_only=True):
+    """A path that a task needs below `hidden`, which its user cannot enter."""
+
+    path: str
+    hidden: str
+    is_directory: bool
+
+
 class TaskRecord(Struct, frozen=True, kw_only=True):
     """A prepared task, with all templates expanded."""
 
@@ -105,6 +113,10 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
     """Whether its processes run under `worker/engine/process/adapters/nosockets.py`."""
     oom_score_adj: int | None = None
     """The OOM score adjustment of its processes, or None to inherit it."""
+    capabilities: tuple[str, ...] | None = None
+    """The only capabilities of its processes, or None for the defaults of its user."""
+    exposed: tuple[ExposedPath, ...] = ()
+    """At most six paths that are made accessible in its mount namespace."""
 
 
 class MainProcess(Struct, frozen=True, kw_only=True):
