@@ -28,8 +28,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
-from tests.support import conda  # noqa: E402
+from tests.support import conda, process_table  # noqa: E402
 from tests.support.suite import UNAVAILABLE, Unavailable, archive  # noqa: E402
+from tests.support.traefik import find_traefik  # noqa: E402
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep"
 # The Debian release of each system, and its Python version.
@@ -45,9 +46,11 @@ TOOLS = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container"}
 ARM64_TOOLS = {"qemu-aarch64-static": "qemu-user-static"}
 UNITS = ("skep-netproxy", "skep-launcher", "skep-agent", "skep-manager")
 ADDRESS = "10.99.0.1"
-DEADLINE_S = 180.0
+DEADLINE_S, SETTLE_S = 180.0, 15.0
 # A unique command line, used to find the task's process.
 TASK = ("sleep", f"98765.{os.getpid()}")
+# The rows of the process table that need packages or devices that these machines do not have.
+ABSENT = ("wireguard-go", "GlusterFS supervisor", "GlusterFS server", "GlusterFS client")
 # Loads all extension modules that Skep imports, and the libraries it uses through ctypes.
 IMPORTS = (
     "import ctypes, ssl, sqlite3, grpc, uvloop, aiohttp, cryptography, msgspec, yaml, pycurl;"
@@ -131,7 +134,7 @@ class Machine:
         )
         children = Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children")
         wait_until("the machine starts", lambda: self._is_init(children.read_text().split()))
-        self._init = children.read_text().split()[-1]
+        self.init = children.read_text().split()[-1]
         wait_until("the machine has booted", lambda: re.search("running|degraded", self._state()))
 
     @staticmethod
@@ -145,7 +148,7 @@ class Machine:
     def command_prefix(self) -> tuple[str, ...]:
         """The command prefix that runs a command inside the machine."""
         variables = ("PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
-        return ("nsenter", "--all", "--target", self._init, "env", "-i", *variables)
+        return ("nsenter", "--all", "--target", self.init, "env", "-i", *variables)
 
     def __call__(self, *command: object, check: bool = True) -> str:
         """Run a command inside the machine and return its output."""
@@ -153,7 +156,7 @@ class Machine:
 
     def add_address(self) -> None:
         """Configure the network with the host's `ip` command, which the minimal system lacks."""
-        network = ("nsenter", "--net", "--target", self._init, "ip")
+        network = ("nsenter", "--net", "--target", self.init, "ip")
         run(*network, "link", "add", "eth0", "up", "type", "bridge")
         run(*network, "address", "add", f"{ADDRESS}/24", "dev", "eth0")
 
@@ -258,13 +261,40 @@ def task_pid() -> str:
     return run("pgrep", "-fx", " ".join(TASK), check=False)
 
 
+def check_processes(machine: Machine) -> None:
+    """Start every kind of resident process, and compare them with docs/security.md."""
+    shutil.copy2(find_traefik(), machine.root / "usr/local/bin/traefik")
+    server = process_table.SERVER_COMMAND
+    (machine.root / server[1][1:]).write_text(process_table.SERVER)
+    (machine.root / "root/site.yml").write_text(json.dumps(process_table.STACK))
+    machine("skep", "ingress", "enable")
+    machine("skep", "deploy", "-c", "/root/site.yml")
+    request = (
+        f"import http.client as h; c = h.HTTPConnection('{ADDRESS}');"
+        f"c.request('GET', '/', headers={{'Host': '{process_table.HOST}'}});"
+        "print(c.getresponse().status)"
+    )
+    wait_until(
+        "the router serves the site",
+        lambda: machine("python3", "-c", request, check=False) == "204\n",
+    )
+    tasks, deadline = {" ".join(TASK), " ".join(server)}, time.monotonic() + SETTLE_S
+    # Short-lived processes may be running at any one moment.
+    while differences := process_table.find_differences(int(machine.init), tasks, ABSENT):
+        assert time.monotonic() < deadline, "\n".join(differences)
+        time.sleep(0.2)
+    machine("skep", "stack", "rm", "site")
+    machine("skep", "ingress", "disable")
+
+
 def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
-    """Run a task, upgrade twice, and remove the package."""
+    """Run a task, check the processes, upgrade twice, and remove the package."""
     machine.add_address()
     machine("skep", "init", "--name", "n1", "--advertise-addr", ADDRESS)
     command = ("--engine", "process", "--", *TASK)
     machine("skep", "service", "create", "--name", "web", *command)
     wait_until("the task is running", task_pid)
+    check_processes(machine)
     task, before = task_pid(), machine.pids()
     first, second = releases
 
