@@ -205,9 +205,10 @@ class Preparer:
         Nothing is inherited from the agent's environment.
         """
         task = assignment.task
+        # Traefik exits if it cannot search its home directory for a configuration file.
         defaults = {
             "PATH": DEFAULT_PATH,
-            "HOME": host.get_home_directory(user),
+            "HOME": "/" if has_default_user(assignment.spec) else host.get_home_directory(user),
             "SKEP_NODE_NAME": self.node_name,
             "SKEP_SERVICE_NAME": task.service_name,
             "SKEP_TASK_ADDRESS": attached.address or task.address,

@@ -45,6 +45,13 @@ def test_router_has_a_dedicated_user_and_one_capability(tmp_path: Path) -> None:
     run_with_harness(tmp_path, body)
 
 
+def test_router_can_read_its_home_directory(tmp_path: Path) -> None:
+    async def body(harness: Harness) -> None:
+        assert await run_router(harness, "sh", "-c", "cd && echo entered") == "entered\n"
+
+    run_with_harness(tmp_path, body)
+
+
 def test_admin_can_choose_the_user(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:
         assert await run_router(harness, "id", "-u", user="root") == "0\n"
