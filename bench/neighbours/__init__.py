@@ -1,0 +1,1 @@
+"""Measure how one user's load affects another user."""
