@@ -16,6 +16,7 @@ from skep.domain.rows.operations import (
     StartOperationRequest,
 )
 from skep.domain.rows.users import User
+from skep.domain.tasktext import drop_task_text
 from skep.errors import invalid_field
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.rpc.errors import failed_precondition
@@ -37,7 +38,7 @@ def list_operations(context: ApiContext, request: ListOperationsRequest) -> List
     """Return the operations of the caller's stacks, with the drains and releases in progress."""
     view, user = context.store.tables, context.user
     operations = (
-        operation
+        _hide_restricted_output(operation, user)
         for operation in (*view.all(Operation), *derived.list_derived(view))
         if _is_visible(operation, user) and (request.include_finished or not operation.is_finished)
     )
@@ -47,7 +48,8 @@ def list_operations(context: ApiContext, request: ListOperationsRequest) -> List
 
 def get_operation(context: ApiContext, request: GetRequest) -> Operation:
     """Return one operation. Raises CallError if the caller cannot see it, or it does not exist."""
-    return _find_visible(context.store.tables, request.ref, context.user)
+    operation = _find_visible(context.store.tables, request.ref, context.user)
+    return _hide_restricted_output(operation, context.user)
 
 
 def cancel_operation(tx: Transaction, request: CancelOperationRequest, new_id: NewId) -> Operation:
@@ -68,7 +70,7 @@ def cancel_operation(tx: Transaction, request: CancelOperationRequest, new_id: N
         raise denied(f"only admins may cancel the {operation.title}, not {describe_user(user)}")
     step: Step[Operation] = Step(tx, operation.id, new_id)
     transitions.cancel(step, author_of(tx), force=request.force)
-    return step.operation
+    return _hide_restricted_output(step.operation, user)
 
 
 async def plan_operation(context: ApiContext, request: PlanOperationRequest) -> OperationPlan:
@@ -117,3 +119,12 @@ def _find_visible(view: View, ref: str, user: User | None) -> Operation:
 
 def _is_visible(operation: Operation, user: User | None) -> bool:
     return user is None or user.covers(operation.stack)
+
+
+def _hide_restricted_output(operation: Operation, user: User | None) -> Operation:
+    """Remove what a restore's commands have printed, if the user may not read its data."""
+    restore = operation.restore
+    restriction = None if restore is None else restore.restriction
+    if user is None or restore is None or restriction is None or restriction.allows(user.covers):
+        return operation
+    return drop_task_text(replace(operation, restore=replace(restore, output="")))

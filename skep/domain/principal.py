@@ -1,6 +1,8 @@
-"""The authority with which a node does a piece of work, and the user who is charged for it."""
+"""The authority with which a node does a piece of work, and the authority that data requires."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from skep.domain.base import Struct
 
@@ -32,3 +34,44 @@ CLUSTER_PRINCIPAL = Principal(user="", is_admin=True)
 
 UNKNOWN_PRINCIPAL = Principal(user="(unknown)")
 """The principal of work that has no recorded author. Its account is not a valid user name."""
+
+RESTRICTION_STACKS_LIMIT = 16
+"""Bounds the size of a `DataRestriction`. Beyond it, the data requires access to all stacks."""
+
+
+class DataRestriction(Struct, frozen=True, kw_only=True):
+    """What a deployer needs to read data, besides access to the stack that has it.
+
+    It is recorded when the data is copied, so it outlives the service or volume that caused it.
+    """
+
+    is_admin_only: bool = False
+    stacks: tuple[str, ...] = ()
+    """The other stacks that the deployer needs. "" stands for objects outside any stack."""
+
+    def allows(self, covers: Callable[[str], bool]) -> bool:
+        """Return whether a deployer with this `User.covers` may read the data."""
+        return not self.is_admin_only and all(map(covers, self.stacks))
+
+    @property
+    def audience(self) -> str:
+        """Who may read the data, for messages."""
+        if self.is_admin_only:
+            return "admins"
+        if "" in self.stacks:
+            return "admins and deployers of all stacks"
+        return f"admins and deployers who also have access to {', '.join(map(repr, self.stacks))}"
+
+
+ADMIN_ONLY = DataRestriction(is_admin_only=True)
+
+
+def merge_restrictions(*restrictions: DataRestriction | None) -> DataRestriction | None:
+    """Return the restriction of data that has all of these sources. None means unrestricted."""
+    present = [restriction for restriction in restrictions if restriction is not None]
+    if any(restriction.is_admin_only for restriction in present):
+        return ADMIN_ONLY
+    stacks = sorted({stack for restriction in present for stack in restriction.stacks})
+    if len(stacks) > RESTRICTION_STACKS_LIMIT:
+        stacks = [""]
+    return DataRestriction(stacks=tuple(stacks)) if stacks else None

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from skep.domain import identity, mesh
+from skep.domain import identity, mesh, principal
 from skep.domain.base import Pairs, Struct, pairs, unwrap_type
 from skep.domain.messages import (
     attach,
@@ -89,6 +89,7 @@ from skep.domain.spec import (
 from skep.domain.spec import backups as backupspecs
 
 MODULES = (
+    principal,
     netproxy_errors,
     rebootsrows,
     upgrades,

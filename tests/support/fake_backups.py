@@ -16,6 +16,7 @@ from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, RepositoryLocation
 from skep.domain.rows.operations import Operation
 from skep.manager.operations.backups.context import SavedSnapshot
+from skep.manager.operations.backups.core.restrictions import UNRESTRICTED
 from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.sources import RunningTask
 
@@ -52,6 +53,8 @@ class FakeBackend:
         self.dump_bytes: dict[str, int] = {}
         """The size of a command's dump, if that is not `size_bytes`."""
         self.copy_id = ""
+        self.reported = UNRESTRICTED
+        """The restrictions that nodes report."""
         self.save_s = STEP_S
         self._numbers = itertools.count()
 
@@ -76,6 +79,7 @@ class FakeBackend:
         if job.command in self.dump_bytes:
             snapshot = self.repositories[location.path][saved.snapshot_id]
             snapshot.size_bytes = self.dump_bytes[job.command]
+        saved = saved._replace(restrictions=self.reported)
         return saved._replace(copy_id=self.copy_id or (job.copy.id if job.copy else ""))
 
     async def save_cluster(

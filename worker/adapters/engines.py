@@ -89,6 +89,7 @@ class Engines:
             network,
             check_volumes=check,
             check_job_volume=self._check_job_volume,
+            check_mounts=None if self.docker is None else self.docker.check_task_volumes,
             probe_paths=_create_host_paths(env, settings).probe,
             copies=self._create_copy_stores(env),
         )

@@ -21,7 +21,7 @@ from skep.runtime.env import Env, Timer
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.state_store import StateStore
-from skep.worker.copies.jobs import CheckJobVolume
+from skep.worker.copies.jobs import CheckJobVolume, CheckMounts
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
@@ -137,6 +137,7 @@ class AgentRuntime:
     queues: ReadQueue | None = None
     check_volumes: CheckVolumes | None = None
     check_job_volume: CheckJobVolume | None = None
+    check_mounts: CheckMounts | None = None
     probe_paths: Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]] | None = None
     """Inspects host paths for the leader."""
     copies: Mapping[str, CopyStore] = field(default_factory=dict)

@@ -78,7 +78,9 @@ class Agent:
             lambda: self.view.core,
             lambda report: self._session.send(CopiesReported(report)),
         )
-        self.jobs = CheckedJobs(self.copies.inventories, runtime.check_job_volume)
+        self.jobs = CheckedJobs(
+            self.copies.inventories, runtime.check_job_volume, runtime.check_mounts
+        )
         parts = AgentParts(
             config, runtime, contact, self.view, self._session, self._lineage, self.copies
         )

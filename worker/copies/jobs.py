@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import lookup, replace
+from skep.domain.base import TaskId, lookup, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import (
     ExecOutput,
@@ -36,10 +36,15 @@ from skep.worker.storage.core import copies as rules
 
 log = logging.getLogger(__name__)
 
+Finish = Callable[[ExecOutput], Awaitable[ExecOutput]]
+
 Delete = Callable[[RemovedVolume], Awaitable[None]]
 
 CheckJobVolume = Callable[[BackupJob | VolumeJob], Awaitable[None]]
 """Raises Rejected if a job's volume is admin-only on this node, or Retryable if the check fails."""
+
+CheckMounts = Callable[[TaskId], Awaitable[None]]
+"""Does the same for all volumes that a task mounts."""
 
 
 _ACCESS: Mapping[enum.Enum, Access] = {
@@ -77,10 +82,14 @@ class CheckedJobs:
     """
 
     def __init__(
-        self, inventories: Mapping[str, Inventory], check_volume: CheckJobVolume | None = None
+        self,
+        inventories: Mapping[str, Inventory],
+        check_volume: CheckJobVolume | None = None,
+        check_mounts: CheckMounts | None = None,
     ) -> None:
         self._inventories = inventories
         self._check_volume = check_volume
+        self._check_mounts = check_mounts
         self._staged: dict[str, tuple[str, str]] = {}
         """The operation and the snapshot that were last staged for each volume."""
 
@@ -122,7 +131,23 @@ class CheckedJobs:
             requires_empty=is_replacing and job.requires_empty,
             requires_known=is_replacing and not job.replaces_unknown,
         )
+        if job.action in (BackupAction.SAVE_FILES, BackupAction.SAVE_DUMP):
+            report = await self._find_admin_sources(job)
+            return _CheckedExecution(await self._start(checked, partial(start, job)), report)
         return await self._start(checked, partial(start, job))
+
+    async def _find_admin_sources(self, job: BackupJob) -> Finish:
+        """Return a function that adds to a job's result whether its data is only for admins."""
+        volume, mounts, task_id = self._check_volume, self._check_mounts, job.task_id
+        is_admin_volume = volume is not None and await _is_rejected(volume(job))
+        is_admin_task = bool(mounts and task_id and await _is_rejected(mounts(task_id)))
+
+        async def report(output: ExecOutput) -> ExecOutput:
+            result = codec.decode(BackupResult, output.data)
+            result = replace(result, is_admin_volume=is_admin_volume, is_admin_task=is_admin_task)
+            return replace(output, data=codec.encode(result))
+
+        return report
 
     async def start_volume_job(
         self,
@@ -224,6 +249,14 @@ class CheckedJobs:
             await inventory.scan((job.mount.source,))
             copy_id = await _begin(inventory, job)
         return _CheckedExecution(await start(), partial(_finish, inventory, job, copy_id))
+
+
+async def _is_rejected(check: Awaitable[None]) -> bool:
+    try:
+        await check
+    except Rejected:
+        return True
+    return False
 
 
 async def _begin(inventory: Inventory, job: CopyJob) -> str:
@@ -330,7 +363,7 @@ class _CheckedExecution:
     """An `Execution` that passes the last output of a successful job through `finish`."""
 
     job: Execution
-    finish: Callable[[ExecOutput], Awaitable[ExecOutput]]
+    finish: Finish
 
     async def send(self, data: bytes) -> None:
         await self.job.send(data)

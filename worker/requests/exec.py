@@ -184,7 +184,7 @@ class ExecRunner:
             await execution.close()
 
     async def _start(self, request: ExecStreamRequest) -> Execution | Attachment:
-        principal, task_id = request.principal, _find_entered_task(request)
+        principal, task_id = request.principal, find_entered_task(request)
         if task_id and not principal.is_admin and self._handlers.check_volumes is not None:
             await self._handlers.check_volumes(task_id)
         if request.queue is not None:
@@ -249,7 +249,7 @@ class ExecRunner:
             await asyncio.wait((output, input_))
 
 
-def _find_entered_task(request: ExecStreamRequest) -> TaskId | None:
+def find_entered_task(request: ExecStreamRequest) -> TaskId | None:
     """Return the task in which a request runs a command, or reaches files or ports."""
     if request.job is not None:
         return None if request.job.action in _OUTSIDE_ACTIONS else TaskId(request.job.task)

@@ -16,6 +16,7 @@ from skep.errors import Retryable
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown, Store
+from skep.manager.operations.backups.core.restrictions import UNRESTRICTED, SourceRestrictions
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.sources import RunningTask
@@ -35,6 +36,8 @@ class SavedSnapshot(NamedTuple):
     """What is missing from a snapshot that is usable nevertheless."""
     copy_id: str = ""
     """The ID of the copy that was saved, if the volume is node-local."""
+    restrictions: SourceRestrictions = UNRESTRICTED
+    """What the node knows about the snapshot's sources."""
 
 
 class BackupBackend(Protocol):

@@ -20,7 +20,7 @@ from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
 from skep.errors import CallError
 from skep.manager.operations.backups.capture import VolumeCapture
 from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
-from skep.manager.operations.backups.core import catalog, runs, sources, steps
+from skep.manager.operations.backups.core import catalog, restrictions, runs, sources, steps
 from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.series import find_copy
@@ -67,6 +67,7 @@ class BackupAttempt:
         self._written_to: RepositoryLocation | None = None
         self._failures: list[BackupFailed] = []
         self._damaged = 0
+        self._restrictions = restrictions.UNRESTRICTED
 
     @property
     def _series(self) -> BackupSeries:
@@ -158,6 +159,7 @@ class BackupAttempt:
         context = self._context
         copy, (node_id, job, principal), planned = self._plan()
         layout = sources.find_layout(context.view, copy)
+        self._restrictions = restrictions.of_copy(context.view, copy)
         await self._volume.quiesce(copy, node_id)
         if (latest := catalog.find_latest_good(context.view, self._series_id)) is not None:
             parent = latest.snapshot_id if latest.repository == location else ""
@@ -169,8 +171,7 @@ class BackupAttempt:
             snapshot, kind = self._reuse_files(location, dumps, reason), BackupKind.MIXED
             return Captured(snapshot, kind, taken_at_ns, True, dumps, _EARLIER_FILES, layout.mounts)
         had_writer = sources.has_writer(context.view, copy, taken_at_ns, planned)
-        save = context.backend.save_volume(location, node_id, job, principal)
-        snapshot = await self._volume.read(copy, node_id, save)
+        snapshot = await self._save(location, copy, PlannedJob(node_id, job, principal))
         if job.command:
             return Captured(snapshot, BackupKind.DUMP, taken_at_ns)
         had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns, planned)
@@ -180,11 +181,21 @@ class BackupAttempt:
         anomaly = layout.problem
         return Captured(snapshot, kind, taken_at_ns, had_writer, dumps, anomaly, layout.mounts)
 
+    async def _save(
+        self, location: RepositoryLocation, copy: VolumeCopy, planned: PlannedJob
+    ) -> SavedSnapshot:
+        context = self._context
+        save = context.backend.save_volume(location, *planned)
+        snapshot = await self._volume.read(copy, planned.node_id, save)
+        # The service may have gained a restriction while its data was being read.
+        current = restrictions.of_copy(context.view, self._volume.find_copy() or copy)
+        self._restrictions = self._restrictions.merge(current).merge(snapshot.restrictions)
+        return snapshot
+
     async def _save_dump(
         self, location: RepositoryLocation, copy: VolumeCopy, dump: PlannedDump
     ) -> SavedDump:
-        save = self._context.backend.save_volume(location, *dump.save)
-        snapshot = await self._volume.read(copy, dump.save.node_id, save)
+        snapshot = await self._save(location, copy, dump.save)
         return SavedDump(service=dump.service, path=dump.path, snapshot_id=snapshot.snapshot_id)
 
     def _reuse_files(
@@ -195,6 +206,8 @@ class BackupAttempt:
         paths = {dump.path for dump in dumps}
         if not latest or latest.repository != location or {d.path for d in latest.dumps} != paths:
             raise BackupFailed(reason)
+        reused = restrictions.of_backup(latest, self._restrictions.volume_id)
+        self._restrictions = self._restrictions.merge(reused)
         return SavedSnapshot(latest.snapshot_id, copy_id=latest.copy_id)
 
     async def _hand_over(self) -> None:
@@ -254,7 +267,7 @@ class BackupAttempt:
             )
 
             def record(step: Step[BackupRun]) -> None:
-                runs.record_backup(step.tx, backup)
+                runs.record_backup(step.tx, restrictions.apply(step.tx, backup, self._restrictions))
                 step.update(backup_id=backup.id)
 
             await self._job.commit(record)

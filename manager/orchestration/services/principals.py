@@ -21,9 +21,13 @@ def revision_principal(view: View, revision: Revision | None) -> Principal:
     if revision is None:
         return UNKNOWN_PRINCIPAL
     principal = revision.principal
-    if principal.is_admin:
-        name = stack_name(view, view.get(Service, revision.service_id))
-        stack = view.named(Stack, name) if name else None
-        if stack is not None and stack.preview is not None:
-            return Principal(user=principal.user or LOCAL_USER)
+    if principal.is_admin and is_in_preview(view, view.get(Service, revision.service_id)):
+        return Principal(user=principal.user or LOCAL_USER)
     return principal
+
+
+def is_in_preview(view: View, service: Service | None) -> bool:
+    """Return whether a service or a run belongs to a preview."""
+    name = stack_name(view, service)
+    stack = view.named(Stack, name) if name else None
+    return stack is not None and stack.preview is not None

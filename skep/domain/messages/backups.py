@@ -156,6 +156,10 @@ class BackupResult(Struct, frozen=True, kw_only=True):
     """The copy that COMMIT or REVERT has retained, or all copies for LIST_RETAINED."""
     must_discard: bool = False
     """For CHECK_SPACE, whether staging needs `discard_previous`."""
+    is_admin_volume: bool = False
+    """For the SAVE actions, whether the node has the volume with an admin-only driver or option."""
+    is_admin_task: bool = False
+    """For SAVE_DUMP, whether the task mounts any such volume."""
 
 
 FAILURE_OUTPUT_LIMIT = 2000

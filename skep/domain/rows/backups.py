@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import NodeId, Pairs, Struct, redacted_repr
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy
 
@@ -247,8 +248,6 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """Whether `garbage` is being deleted. No backup may write to the repositories meanwhile."""
     cleanup_error: str = ""
     """Why `garbage` could not be deleted."""
-    is_admin_only: bool = False
-    """Whether the volume has had a driver or options that only admins may use."""
 
     @property
     def title(self) -> str:
@@ -288,6 +287,14 @@ class Backup(Object, frozen=True, kw_only=True):
     """The mounts that have files of their own, which no dump would contain."""
     image_snapshot_ids: tuple[str, ...] = ()
     """For the cluster, the snapshots of the built-in images, which its backups share."""
+    restriction: DataRestriction | None = None
+    """Set if a deployer of the stack could not have mounted the volume, or deployed the services
+    that provided the data, when the backup was taken.
+    """
+    home_volume_id: str = ""
+    """The source volume, if `restriction` comes only from its services. Restoring the backup there
+    does not restrict the volume.
+    """
     unavailable_reason: str = ""
     """Why the node that stores the backup cannot serve it. Set only in API responses."""
 

@@ -28,7 +28,7 @@ from skep.domain.base import (
 )
 from skep.domain.confidential import Confidential
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
-from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
+from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.copies import (
@@ -789,6 +789,10 @@ class Volume(Object, frozen=True, kw_only=True):
     """
     is_moved: bool = False
     """Whether the volume has ever moved, and so may have data where none of its tasks has run."""
+    restriction: DataRestriction | None = None
+    """Set once a restricted backup is restored into the volume, or a node reports that only admins
+    may mount it. It applies to all of the volume's copies, and is never lifted.
+    """
 
     def is_located_on(self, node_id: NodeId) -> bool:
         """Return whether a slot has its data on a node."""

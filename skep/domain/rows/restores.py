@@ -6,6 +6,7 @@ import enum
 
 from skep.domain.base import NodeId, Struct, VolumeId
 from skep.domain.confidential import Confidential
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.backups import SavedDump
 from skep.domain.rows.copies import RetainedCopy
 
@@ -112,6 +113,8 @@ class Restore(Struct, frozen=True, kw_only=True):
     """Names of the services that are stopped or waiting because of the restore."""
     output: str = ""
     """The end of the check's output."""
+    restriction: DataRestriction | None = None
+    """That of the backups. It also applies to the output of the check and of the load command."""
     unconfirmed: tuple[str, ...] = ()
     """The volume's services that were stopped, and have not been healthy with the restored data.
 

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
-from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.operations import (
     Operation,
 )
 from skep.domain.rows.users import AuditEntry
 from skep.errors import Code
 from skep.manager.operations.backups.core.coverage import find_tasks
-from skep.manager.operations.backups.core.series import match_copies, sync_volume
+from skep.manager.operations.backups.core.series import match_copies
 from skep.manager.operations.backups.core.sources import plan_job
 from tests.support.inprocess.shell import Shell
 from tests.support.principals import DEPLOYER_PRINCIPAL
-from tests.support.restores import add_backup
 from tests.unit.cli.test_backup_restore import Nodes, fail, succeed
 from tests.unit.cli.test_backup_restore import nodes as nodes
 
@@ -31,7 +27,6 @@ services:
   app: {image: app, x-engine: docker, volumes: ["data:/data:ro"]}
 volumes: {data: {external: true, name: %s}}
 """
-HOST_DIRECTORY = "{driver_opts: {type: none, o: bind, device: /srv/private}}"
 
 
 @pytest.fixture(autouse=True)
@@ -39,23 +34,6 @@ def _users(shell: Shell) -> None:
     options = f"--role deployer --stacks shop --stacks files --file {shell.directory / 'anna'}"
     succeed(shell, f"user create anna {options}")
     succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
-
-
-def test_backup_of_a_host_directory_stays_restricted_after_its_removal(shell: Shell) -> None:
-    cluster = shell.cluster
-    sync = partial(sync_volume, volume_name="files_data", new_id=lambda: "new", unscheduled=True)
-    succeed(shell, f"deploy files -c {shell.file(FILES % HOST_DIRECTORY)}")
-    cluster.write(partial(add_backup, name="files_data", backup_id="host"))
-    cluster.write(sync)
-    cluster.act_as("anna")
-    succeed(shell, "stack rm files --volumes -y")
-    assert "only admins" in fail(shell, "backup restore files_data --to files_copy")
-
-    succeed(shell, f"deploy files -c {shell.file(FILES % '{}')}")
-    cluster.write(sync)
-    assert "only admins" in fail(shell, "backup restore files_data -y --backup host")
-    series = [row for row in cluster.all(BackupSeries) if row.volume == "files_data"]
-    assert [row.is_admin_only for row in series] == [True, False]
 
 
 def test_requested_backup_does_not_stop_another_stack(shell: Shell) -> None:

@@ -19,6 +19,7 @@ from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.operations.backups.access import repository_for_manager, repository_for_worker
 from skep.manager.operations.backups.cluster import save_cluster
 from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
+from skep.manager.operations.backups.core import restrictions
 from skep.manager.operations.backups.core.runs import (
     ERROR_LIMIT,
     BackupFailed,
@@ -86,7 +87,10 @@ class ResticBackend:
             result = await run_job(
                 self._execs, node_id, replace(job, repository=repository), principal
             )
-        return SavedSnapshot(result.snapshot_id, copy_id=result.copy_id)
+        reported = restrictions.of_report(
+            is_admin_volume=result.is_admin_volume, is_admin_task=result.is_admin_task
+        )
+        return SavedSnapshot(result.snapshot_id, copy_id=result.copy_id, restrictions=reported)
 
     async def save_cluster(
         self, location: RepositoryLocation, tag: str, previous: Backup | None

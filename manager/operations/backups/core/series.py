@@ -21,7 +21,6 @@ from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy, 
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import is_lost
 from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.workloads.authorization.core.permissions import is_admin_volume
 
 # A backup is overdue when the next one is due, within these bounds.
 MIN_GRACE_NS = 15 * 60 * SECOND_NS
@@ -51,8 +50,6 @@ def match_copies(view: View, volume_name: str) -> list[tuple[VolumeCopy, BackupS
     free = [
         row for row in list_series(view, volume_name) if (row.stack, row.service_stack) == stacks
     ]
-    if any(row.is_admin_only for row in free) and not is_admin_volume(view, copies[0].volume):
-        free = [r for r in free if not r.is_admin_only or r.volume_id == copies[0].volume.id]
     matched: dict[int, BackupSeries] = {}
     for matches in _MATCHES:
         for index, copy in enumerate(copies):
@@ -121,7 +118,6 @@ def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSe
         node_id=copy.node_id,
         node_name=copy.node_name,
         is_lost=copy.is_lost,
-        is_admin_only=series.is_admin_only or is_admin_volume(tx, copy.volume),
     )
 
 

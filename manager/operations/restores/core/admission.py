@@ -23,7 +23,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, create
-from skep.manager.operations.restores.core import retained, runs
+from skep.manager.operations.restores.core import restrictions, retained, runs
 from skep.manager.operations.restores.core.mounts import check_replaceable
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
@@ -104,13 +104,16 @@ def start_on(step: Step[Restore], node_id: NodeId, wait: OperationWait | None) -
             held_id = node_id if restore.target is RestoreTarget.LOST else None
             holds.hold_volume(step.tx, part.volume_id, step.id, node_id=held_id)
     check_runs(step)
+    for part in restore.parts:
+        restrictions.restrict_target(step, part)
     step.enter(OperationPhase.STAGING)
 
 
 def check_runs(step: Step[Restore]) -> None:
-    """Raise CallError if a run that a placed restore needs could not be created now."""
+    """Raise CallError unless a placed restore could now create its runs and hand over its data."""
     for part in step.state.parts:
         check_replaceable(step.tx, step.state, part)
+        restrictions.check_readers(step.tx, step.state, part)
         for index in range(len(part.dumps) or runs.needs_run(step.state, part)):
             runs.start_run(step.within(Transaction(step.tx, step.tx.now_ns)), part, index)
 

@@ -71,7 +71,8 @@ def launch(step: Step[Restore], node: str) -> Operation:
     if user is not None:
         for part in step.state.parts:
             permissions.check_volume(tx, user, get_volume(tx, part))
-            _check_source(tx, part)
+            if (backup := tx.get(Backup, part.backup_id)) is not None:
+                permissions.check_data(user, backup.restriction, part.source)
             _check_service(tx, user, part)
         _check_limits(step, user, sum(row.author == author for row, _ in active))
     for part in () if step.state.no_retain else step.state.parts:
@@ -119,16 +120,6 @@ def _check_limits(step: Step[Restore], user: User, active_count: int) -> None:
         )
     if step.state.target is RestoreTarget.EXISTING and not step.state.no_retain:
         check_retained_quota(step.tx, user)
-
-
-def _check_source(view: View, part: RestorePart) -> None:
-    """Deny a deployer the backup of a host directory, even if its volume no longer exists."""
-    backup = view.get(Backup, part.backup_id)
-    if backup is not None and find(view, BackupSeries, backup.series_id).is_admin_only:
-        raise denied(
-            f"only admins may read backup {backup.id}, because its volume had a driver or options "
-            "that deployers cannot use"
-        )
 
 
 def _check_service(view: View, user: User, part: RestorePart) -> None:

@@ -141,6 +141,11 @@ class Owners:
         return backings.get(name, "")
 
     @cached_property
+    def restricted_volumes(self) -> Sequence[Volume]:
+        """The volumes that have a `Volume.restriction`."""
+        return [row for row in self.before.all(Volume) if row.restriction is not None]
+
+    @cached_property
     def _admin_volumes(self) -> Mapping[str, str]:
         rows = (row for row in self.before.all(Volume) if row.driver or row.driver_options)
         mounts = [(row.name, as_mount(row)) for row in rows if not row.is_bind]

@@ -15,6 +15,7 @@ from skep.domain.base import ServiceId, StackId, replace
 from skep.domain.identity import Caller
 from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.objects import (
     IdempotencyRecord,
     Object,
@@ -205,7 +206,8 @@ def check_exec(view: View, user: User, task: Task, action: str = "execute comman
 def check_volume(view: View, user: User, volume: Volume) -> None:
     """Raise CallError unless the user may access a volume's files.
 
-    The volume must be in one of the user's stacks and must not be backed by a host directory.
+    The volume must be in one of the user's stacks, and neither be backed by a host directory nor
+    hold restricted data.
     """
     owners = Owners(view)
     check_row(user, volume, owners)
@@ -214,11 +216,16 @@ def check_volume(view: View, user: User, volume: Volume) -> None:
     if stack := "" if is_named else owners.find_foreign_stack(volume.name, volume.stack, user):
         raise denied(f"{describe_limits(user)}; volume {volume.name!r} may belong to {stack!r}")
     _check_options(user, volume, owners.find_admin_backing(volume.name))
+    check_data(user, volume.restriction, f"volume {volume.name!r}")
 
 
-def is_admin_volume(view: View, volume: Volume) -> bool:
-    """Return whether a volume's driver or options restrict its files to admins."""
-    return bool(find_unsafe_mount(as_mount(volume)) or Owners(view).find_admin_backing(volume.name))
+def check_data(user: User, restriction: DataRestriction | None, subject: str) -> None:
+    """Raise CallError unless the user may read the data of `subject`, such as "backup 12"."""
+    if restriction is not None and not restriction.allows(user.covers):
+        raise denied(
+            f"only {restriction.audience} may use {subject}, because its data comes from a volume "
+            f"or service that {describe_user(user)} could not have deployed"
+        )
 
 
 def is_admin_service(view: View, service: Service) -> bool:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from skep.domain.options.confinement import find_unsafe_process_target
 from skep.domain.options.service import iter_admin_only_settings
 from skep.domain.options.templates import may_expand_to
+from skep.domain.principal import ADMIN_ONLY, DataRestriction
 from skep.domain.rows.images import builtin_images
 from skep.domain.rows.objects import Cluster, Config, Network, ProcessPolicy, Service, Volume
 from skep.domain.rows.users import User
@@ -45,6 +46,8 @@ class Restriction(NamedTuple):
     message: str
     """The error for a user who tries to deploy it."""
     field: str = ""
+    data: DataRestriction = ADMIN_ONLY
+    """Who may read the data that a service with this part provides."""
 
 
 def list_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
@@ -61,12 +64,14 @@ def list_restrictions(owners: Owners, user: User, service: Service) -> Iterator[
         yield Restriction((field, description), description, message, f"spec.{field}")
     yield from _list_foreign_volumes(owners, user, service)
     yield from _list_admin_volumes(owners, user, service)
+    yield from _list_restricted_volumes(owners, user, service)
     for kind, name, family, stack in _list_used_objects(owners, service):
         is_shared = stack == "" and kind != "secret"
         if not is_shared and not _may_use(owners, user, service, stack, f"{kind}:{name}"):
             description = describe_object(kind, name, stack)
             message = f"{describe_limits(user)}; service {service.name!r} uses {description}"
-            yield Restriction((kind, stack or "", family), description, message)
+            data = ADMIN_ONLY if stack is None else DataRestriction(stacks=(stack,))
+            yield Restriction((kind, stack or "", family), description, message, data=data)
 
 
 def process_use(view: View) -> ProcessPolicy:
@@ -136,7 +141,11 @@ def _list_foreign_volumes(owners: Owners, user: User, service: Service) -> Itera
                 f"{describe_limits(user)}; volume {source!r} of service {service.name!r} "
                 f"{problem}: use a name that starts with '{own_stack}_'"
             )
-            yield Restriction(("volume", source), f"volume {source!r}, which {problem}", message)
+            row = owners.before.named(Volume, source)
+            is_settled = row is not None and source.startswith(f"{row.stack}_")
+            data = DataRestriction(stacks=(row.stack if row and is_settled else "",))
+            description = f"volume {source!r}, which {problem}"
+            yield Restriction(("volume", source), description, message, data=data)
 
 
 def _find_volume_problem(owners: Owners, user: User, service: Service, source: str) -> str:
@@ -184,3 +193,21 @@ def _list_admin_volumes(owners: Owners, user: User, service: Service) -> Iterato
             )
             description = f"volume {name!r}, which was defined with {backing}"
             yield Restriction(("backing", name), description, message, "spec.task.run.mounts")
+
+
+def list_restricted_volumes(owners: Owners, service: Service) -> Iterator[Volume]:
+    """Yield the volumes with a `Volume.restriction` that a service's tasks may mount."""
+    for source, _ in named_volumes(service, owners.stack_of(service)):
+        if "{{" in source:
+            yield from (row for row in owners.restricted_volumes if may_expand_to(source, row.name))
+        elif (row := owners.before.named(Volume, source)) and row.restriction:
+            yield row
+
+
+def _list_restricted_volumes(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+    for row in list_restricted_volumes(owners, service):
+        if row.restriction is not None and not row.restriction.allows(user.covers):
+            description = f"volume {row.name!r}, which only {row.restriction.audience} may use"
+            message = f"service {service.name!r} mounts {description}; use a different volume name"
+            field = "spec.task.run.mounts"
+            yield Restriction(("data", row.name), description, message, field, row.restriction)

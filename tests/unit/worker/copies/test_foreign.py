@@ -16,6 +16,7 @@ from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
+from skep.worker.copies.jobs import CheckedJobs
 from skep.worker.storage.core.copies import ForeignMount
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.copies.test_identity import Node, node, run
@@ -126,5 +127,28 @@ def test_a_failed_restore_removes_only_an_empty_volume_that_it_has_used(node: No
         file.unlink()
         await remove()
         delete.assert_called_once()
+
+    run(check)
+
+
+def test_only_admins_use_an_admin_only_volume_and_its_backups_are_marked(node: Node) -> None:
+    rejecting, work = mock.AsyncMock(side_effect=Rejected("only admins")), mock.AsyncMock()
+
+    async def check() -> None:
+        await node.claim()
+        assert not (await node.run_job(BackupAction.SAVE_FILES)).is_admin_volume
+        node.jobs = CheckedJobs({DOCKER: node.inventory}, mock.AsyncMock(), rejecting)
+        result = await node.run_job(BackupAction.SAVE_DUMP, task_id="t1")
+        assert (result.is_admin_volume, result.is_admin_task) == (False, True)
+
+        node.jobs = CheckedJobs({DOCKER: node.inventory}, rejecting)
+        assert (await node.run_job(BackupAction.SAVE_FILES)).is_admin_volume
+        for action in BackupAction:
+            with pytest.raises(Rejected, match="only admins"):
+                await node.run_job(action, principal=DEPLOYER_PRINCIPAL)
+        for job in (VolumeJob(action=action, name="data") for action in VolumeAction):
+            with pytest.raises(Rejected, match="only admins"):
+                await node.jobs.start_volume_job(work, job, DEPLOYER_PRINCIPAL)
+        work.assert_not_called()
 
     run(check)

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from skep.domain.base import replace
+from skep.domain.base import ServiceId, replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.options.confinement import find_unsafe_mount, find_unsafe_process_user
 from skep.domain.options.previews import find_restricted_options
@@ -25,6 +25,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import files_of, stack_name
+from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.previews import labels, offers
 from skep.manager.workloads.authorization.core.previews.boundary import (
     PROCESSES,
@@ -32,6 +33,7 @@ from skep.manager.workloads.authorization.core.previews.boundary import (
     Boundary,
     find_network_stack,
 )
+from skep.manager.workloads.authorization.core.restrictions import list_restricted_volumes
 from skep.manager.workloads.images.core.copies import stack_of
 
 # Keeps the error readable, and far below gRPC's limit for a status message.
@@ -70,6 +72,7 @@ def check_writes(tx: Transaction, user: User | None = None) -> None:
         if stack.name not in boundaries:
             boundaries[stack.name] = Boundary(tx, stack.name, stack.preview)
         boundary = boundaries[stack.name]
+        _check_restricted_data(tx, before, after)
         for access in _find_new_access(boundary, before, after):
             if not boundary.allows(access.allowance):
                 denied.setdefault(stack.name, []).append(access)
@@ -77,6 +80,29 @@ def check_writes(tx: Transaction, user: User | None = None) -> None:
                 _check_owner(boundary, access, user)
     for name, accesses in denied.items():
         raise failed_precondition(_explain(boundaries[name], list(dict.fromkeys(accesses))))
+
+
+def _check_restricted_data(view: View, before: Object | None, after: Object) -> None:
+    """Reject a new mount of restricted data. No allowance helps, because deployers can offer it."""
+    owners = Owners(view)
+
+    def list_volumes(row: Object | None) -> set[str]:
+        services = [row] if isinstance(row, Service) else []
+        if isinstance(row, Stack):
+            services += (
+                Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=row.id)
+                for spec in row.spec.services
+            )
+        return {
+            volume.name for item in services for volume in list_restricted_volumes(owners, item)
+        }
+
+    if (names := list_volumes(after)) and (names := names - list_volumes(before)):
+        raise CallError(
+            Code.PERMISSION_DENIED,
+            f"previews cannot mount volume {min(names)!r}, because its data comes from a volume or "
+            "service that deployers could not have deployed; remove the mount from the preview",
+        )
 
 
 def _check_owner(boundary: Boundary, access: Access, user: User | None) -> None:

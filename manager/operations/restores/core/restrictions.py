@@ -1,0 +1,65 @@
+"""Passes the restriction of a backup on to the volume that it is restored into."""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.principal import DataRestriction, merge_restrictions
+from skep.domain.rows.backups import Backup
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.operations.core.step import Step
+from skep.manager.operations.restores.core import runs
+from skep.manager.operations.restores.core.mounts import find_service
+from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.orchestration.services.principals import is_in_preview
+from skep.manager.workloads.authorization.core import data
+
+_IN_PLACE = (RestoreTarget.EXISTING, RestoreTarget.LOST)
+
+
+def _find_inherited(view: View, part: RestorePart) -> DataRestriction | None:
+    backup = view.get(Backup, part.backup_id)
+    return None if backup is None or backup.home_volume_id == part.volume_id else backup.restriction
+
+
+def check_readers(view: View, restore: Restore, part: RestorePart) -> None:
+    """Raise CallError if a part would hand restricted data to a service that may not have it.
+
+    This applies to admins too: such a service could print the data as soon as it starts.
+    """
+    if (restriction := _find_inherited(view, part)) is None:
+        return
+    volume = get_volume(view, part)
+    is_unchanged = merge_restrictions(volume.restriction, restriction) == volume.restriction
+    if restore.target in _IN_PLACE and is_unchanged and not restriction.is_admin_only:
+        return  # Its services were authorized for such data, even if their authors are gone.
+    indexes = range(len(part.dumps) or runs.needs_run(restore, part))
+    loaders = [find_service(view, part, index) for index in indexes]
+    for service in (*loaders, *data.list_readers(view, volume)):
+        if data.may_receive(view, service, restriction):
+            continue
+        if is_in_preview(view, service):
+            problem = "belongs to a preview; to share the data anyway, export and import it"
+        elif service in loaders:
+            problem = "has a deployer's spec; roll it back to an admin's revision first"
+        else:
+            problem = "has a deployer's spec; restore into a new volume with --to"
+        raise failed_precondition(
+            f"only {restriction.audience} may read {part.source}, but service {service.name} would "
+            f"receive its data, and {problem}"
+        )
+
+
+def restrict_target(step: Step[Restore], part: RestorePart) -> None:
+    """Restrict a part's volume, and the restore's output, before they receive any data."""
+    if (backup := step.tx.get(Backup, part.backup_id)) is not None:
+        step.update(restriction=merge_restrictions(step.state.restriction, backup.restriction))
+    volume = get_volume(step.tx, part)
+    restriction = merge_restrictions(volume.restriction, _find_inherited(step.tx, part))
+    if restriction is None or restriction == volume.restriction:
+        return
+    step.tx.update(replace(volume, restriction=restriction))
+    if step.state.target is not RestoreTarget.SCRATCH:
+        warning = f"like {part.source}, volume {volume.name} is only for {restriction.audience}"
+        step.write(warning="\n".join(filter(None, (step.operation.warning, warning))))

@@ -1,0 +1,74 @@
+"""Derives the restriction that a copy of data takes over from its source.
+
+The source may be changed or removed later, so the result is stored with the copy: in a backup, and
+in any volume that the backup is restored into.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.options.templates import may_expand_to
+from skep.domain.principal import ADMIN_ONLY, DataRestriction, merge_restrictions
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.users import User
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.principals import is_in_preview, revision_principal
+from skep.manager.orchestration.services.revisions import latest_revision, stack_name
+from skep.manager.workloads.authorization.core.ownership import Owners, as_mount, named_volumes
+from skep.manager.workloads.authorization.core.permissions import stack_deployer
+from skep.manager.workloads.authorization.core.restrictions import list_restrictions
+from skep.manager.workloads.resources.core.volume_users import VolumeUsers
+
+
+def restriction_of_volume(view: View, volume: Volume) -> DataRestriction | None:
+    """Return what keeps a deployer of a volume's stack from mounting it."""
+    backing = find_unsafe_mount(as_mount(volume)) or Owners(view).find_admin_backing(volume.name)
+    return ADMIN_ONLY if backing else volume.restriction
+
+
+def restriction_of_services(
+    view: View, stack: str, services: Iterable[Service]
+) -> DataRestriction | None:
+    """Return what keeps a deployer of `stack` from deploying these services."""
+    owners, user, found = Owners(view), stack_deployer(stack), list[DataRestriction]()
+    for service in services:
+        if (own_stack := owners.stack_of(service) or "") != stack:
+            found.append(DataRestriction(stacks=(own_stack,)))
+        found += (item.data for item in list_restrictions(owners, user, service))
+    return merge_restrictions(*found)
+
+
+def list_readers(view: View, volume: Volume) -> list[Service]:
+    """Return the services and unfinished runs that may mount a volume."""
+    implicit = () if volume.anonymous is None else volume.anonymous.services
+    names = VolumeUsers(view).find(volume.name).union(implicit)
+    return [
+        service
+        for name in sorted(names)
+        if (service := view.named(Service, name))
+        and not (service.one_off and service.one_off.finished_at_ns)
+        and (name in implicit or _may_mount(view, service, volume.name))
+    ]
+
+
+def _may_mount(view: View, service: Service, name: str) -> bool:
+    sources = named_volumes(service, stack_name(view, service))
+    return any(may_expand_to(source, name) for source, _ in sources)
+
+
+def may_receive(view: View, service: Service, restriction: DataRestriction) -> bool:
+    """Return whether everyone who defined a service's tasks and commands may read some data.
+
+    That is never the case for a preview, because its spec comes from a pull request.
+    """
+    if is_in_preview(view, service):
+        return False
+    tasks = view.tasks_of_service(service.id, include_extra=True)
+    for number in {service.task_revision, *(task.revision for task in tasks if task.is_wanted)}:
+        principal = revision_principal(view, latest_revision(view, service.id, number))
+        user = view.get(User, principal.user)
+        if not (principal.is_admin or (user is not None and restriction.allows(user.covers))):
+            return False
+    return True

@@ -1,0 +1,180 @@
+"""Copies of data keep the restrictions of their source."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest import mock
+
+import pytest
+
+from skep.domain.principal import ADMIN_ONLY, DataRestriction
+from skep.domain.rows.backups import Backup, BackupKind
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation
+from skep.manager.operations.backups.adapters import backend as adapter
+from skep.manager.operations.backups.core.restrictions import of_report
+from skep.manager.operations.restores import jobs
+from skep.manager.operations.restores.core.steps import JobResult
+from tests.support.fake_backups import FakeBackend
+from tests.support.inprocess.shell import Shell
+from tests.unit.cli.test_backup_restore import fail, get_volume, succeed
+from tests.unit.cli.test_backup_restore import nodes as nodes
+
+FILES = """\
+services:
+  app: {image: app, x-engine: docker, volumes: ["data:/data"], x-backup: {destination: s3%s}, %s}
+volumes: {data: %s}
+"""
+HOST_DIRECTORY = "{driver_opts: {type: none, o: bind, device: /srv/private}}"
+BANK = """\
+services:
+  app: {image: app, x-engine: docker, secrets: [key], volumes: ["data:/data"]}
+secrets: {key: {file: %s}}
+volumes: {data: }
+"""
+READER = """\
+services:
+  reader: {image: app, x-engine: docker, volumes: [{type: volume, source: copy, target: /c}]}
+volumes: {copy: {external: true, name: "%s"}}
+"""
+PLAIN = FILES % ("", "", "{}")
+DUMP = ", dump: save, restore: load"
+PRIVILEGED = FILES % ("", "privileged: true", "{}")
+OFFER = 'x-previews: {allow: ["volume:%s:ro"]}\n'
+
+
+@pytest.fixture(autouse=True)
+def backend(shell: Shell) -> Iterator[FakeBackend]:
+    for name, stacks in (("anna", "files*"), ("bert", "files* --stacks bank")):
+        file = shell.directory / name
+        succeed(shell, f"user create {name} --role deployer --stacks {stacks} --file {file}")
+    succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
+    shell.cluster.act_as("olga")
+    fake = FakeBackend()
+    with mock.patch.object(adapter, "ResticBackend", return_value=fake):
+        yield fake
+
+
+def deploy(shell: Shell, text: str, stack: str = "files") -> None:
+    succeed(shell, f"deploy {stack} -c {shell.file(text)}")
+
+
+def back_up(shell: Shell, name: str = "files_data") -> Backup:
+    succeed(shell, f"backup run {name}")
+    backups = (row for row in shell.cluster.all(Backup) if row.kind is not BackupKind.CLUSTER)
+    return max(backups, key=lambda backup: backup.taken_at_ns)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [FILES % ("", "", HOST_DIRECTORY), PRIVILEGED, FILES % (DUMP, "privileged: true", "{}")],
+    ids=["host directory", "option", "dump"],
+)
+def test_backup_stays_restricted_after_its_source_is_recreated(shell: Shell, text: str) -> None:
+    deploy(shell, text)
+    backup = back_up(shell)
+    shell.cluster.act_as("anna")
+    succeed(shell, "stack rm files --volumes -y")
+    assert "only admins" in fail(shell, "backup restore files_data --to files_copy")
+
+    deploy(shell, FILES % (DUMP if "dump" in text else "", "", "{}"))
+    for command in ("restore files_data -y", "verify files_data --check true"):
+        assert "only admins" in fail(shell, f"backup {command} --backup {backup.id}")
+    assert back_up(shell).restriction is None
+    succeed(shell, "backup restore files_data -y")
+
+    shell.cluster.act_as("olga")
+    for command in ("restore files_data -y", "verify files_data --check true"):
+        assert "a deployer's spec" in fail(shell, f"backup {command} --backup {backup.id}")
+
+
+def test_restored_volume_and_its_backups_are_restricted(shell: Shell) -> None:
+    deploy(shell, PRIVILEGED)
+    back_up(shell)
+    succeed(shell, "backup restore files_data --to files_copy")
+    assert "only for admins" in shell.err
+    succeed(shell, "stack rm files --volumes -y")
+    shell.cluster.act_as("anna")
+    assert "only admins" in fail(shell, f"volume export files_copy {shell.directory / 'out'}")
+    for name in ("files_copy", "files_c{{.Task.Name}}"):
+        assert "only admins" in fail(shell, f"deploy files -c {shell.file(READER % name)}")
+
+    deploy(shell, PLAIN + OFFER % "files_copy")
+    shell.cluster.act_as("olga")
+    preview = shell.file((READER % "files_copy").replace("/c}", "/c, read_only: true}"))
+    assert "previews cannot mount" in fail(shell, f"deploy files --preview pr-1 -c {preview}")
+
+    deploy(shell, FILES % ("", "", "{external: true, name: files_copy}"), "files2")
+    assert back_up(shell, "files_copy").restriction == ADMIN_ONLY
+    shell.cluster.act_as("anna")
+    assert "only admins" in fail(shell, "exec files2_app true")
+    succeed(shell, "service restart files2_app")
+
+
+def test_data_of_two_stacks_requires_access_to_both(shell: Shell) -> None:
+    deploy(shell, BANK % shell.file("canary"), "bank")
+    other = FILES.replace('"data:/data"', '"data:/data", "other:/other:ro"')
+    other = other.replace("{data: %s}", "{data: %s, other: {external: true, name: bank_data}}")
+    shell.cluster.act_as("bert")
+    deploy(shell, other % ("", "", "{}"))
+    assert back_up(shell).restriction == DataRestriction(stacks=("bank",))
+    deploy(shell, PLAIN)
+    succeed(shell, "backup restore files_data --to files_copy")
+    shell.cluster.act_as("anna")
+    assert "access to 'bank'" in fail(shell, "backup restore files_data --to files_other")
+    reader = shell.file(READER % "files_copy")
+    assert "access to 'bank'" in fail(shell, f"deploy files2 -c {reader}")
+    shell.cluster.act_as("bert")
+    succeed(shell, f"deploy files2 -c {reader}")
+
+    shell.cluster.act_as("olga")
+    succeed(shell, "user rm bert")
+    succeed(shell, "backup policy set --destination s3")
+    assert back_up(shell, "files_copy").restriction == DataRestriction(stacks=("bank", "files2"))
+    succeed(shell, "backup restore files_copy -y")
+
+
+def test_restore_in_place_does_not_restrict_a_volume_that_deployers_could_mount(
+    shell: Shell,
+) -> None:
+    deploy(shell, PRIVILEGED)
+    back_up(shell)
+    shell.cluster.act_as("anna")
+    deploy(shell, READER % "files_data", "files2")
+    shell.cluster.act_as("olga")
+    succeed(shell, "backup restore files_data -y")
+    assert get_volume(shell, "files_data").restriction is None
+
+
+def test_restricted_backup_does_not_seed_a_preview(shell: Shell) -> None:
+    deploy(shell, PRIVILEGED + OFFER % "files_data")
+    back_up(shell)
+    succeed(shell, f"deploy files --preview pr-1 -c {shell.file(PLAIN)}")
+    assert "belongs to a preview" in fail(shell, "backup restore files_data -y --preview pr-1")
+
+
+def test_restriction_that_only_the_node_knows_survives_the_node(
+    shell: Shell, backend: FakeBackend
+) -> None:
+    deploy(shell, PLAIN)
+    backend.reported = of_report(is_admin_volume=True, is_admin_task=False)
+    assert back_up(shell).restriction == ADMIN_ONLY
+    [volume] = (row for row in shell.cluster.all(Volume) if row.name == "files_data")
+    shell.cluster.kill_node(volume.locations[0].node_id.removesuffix("-id"))
+    shell.cluster.act_as("anna")
+    assert "only admins" in fail(shell, "service recover files_app --latest -y")
+    shell.cluster.act_as("olga")
+    succeed(shell, "service recover files_app --latest -y")
+    shell.cluster.act_as("anna")
+    assert "only admins" in fail(shell, f"deploy files2 -c {shell.file(READER % 'files_data')}")
+
+
+def test_output_of_a_verification_is_restricted(shell: Shell) -> None:
+    deploy(shell, PRIVILEGED)
+    back_up(shell)
+    with mock.patch.object(jobs, "_run_check", return_value=JobResult(output="canary")):
+        succeed(shell, "backup verify files_data --check true")
+    id_ = next(row.id for row in shell.cluster.all(Operation) if row.restore)
+    for user, is_shown in (("olga", True), ("anna", False)):
+        shell.cluster.act_as(user)
+        assert ("canary" in succeed(shell, f"operation inspect {id_}")) is is_shown
