@@ -292,8 +292,8 @@ class Backup(Object, frozen=True, kw_only=True):
     that provided the data, when the backup was taken.
     """
     home_volume_id: str = ""
-    """The source volume, if `restriction` comes only from its services. Restoring the backup there
-    does not restrict the volume.
+    """The source volume, unless that was admin-only. Whoever may mount it could already read the
+    data, so restoring the backup there does not restrict it further.
     """
     unavailable_reason: str = ""
     """Why the node that stores the backup cannot serve it. Set only in API responses."""

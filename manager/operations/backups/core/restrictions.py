@@ -75,6 +75,9 @@ def apply(tx: Transaction, backup: Backup, restrictions: SourceRestrictions) -> 
         # Otherwise, deployers could mount it once it is recovered on a node without that backing.
         tx.update(replace(volume, restriction=ADMIN_ONLY))
     restriction = merge_restrictions(restrictions.of_volume, restrictions.of_services)
-    has_home = restriction is not None and restrictions.of_volume is None
+    # An admin-only backing does not come back with the data, and may be all that has kept a
+    # deployer's service from reading it.
+    recorded = None if volume is None or volume.restriction == ADMIN_ONLY else volume.restriction
+    has_home = restriction is not None and restrictions.of_volume in (None, recorded)
     home_volume_id = restrictions.volume_id if has_home else ""
     return replace(backup, restriction=restriction, home_volume_id=home_volume_id)

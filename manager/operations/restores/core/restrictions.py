@@ -15,8 +15,6 @@ from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.orchestration.services.principals import is_in_preview
 from skep.manager.workloads.authorization.core import data
 
-_IN_PLACE = (RestoreTarget.EXISTING, RestoreTarget.LOST)
-
 
 def _find_inherited(view: View, part: RestorePart) -> DataRestriction | None:
     backup = view.get(Backup, part.backup_id)
@@ -30,13 +28,9 @@ def check_readers(view: View, restore: Restore, part: RestorePart) -> None:
     """
     if (restriction := _find_inherited(view, part)) is None:
         return
-    volume = get_volume(view, part)
-    is_unchanged = merge_restrictions(volume.restriction, restriction) == volume.restriction
-    if restore.target in _IN_PLACE and is_unchanged and not restriction.is_admin_only:
-        return  # Its services were authorized for such data, even if their authors are gone.
     indexes = range(len(part.dumps) or runs.needs_run(restore, part))
     loaders = [find_service(view, part, index) for index in indexes]
-    for service in (*loaders, *data.list_readers(view, volume)):
+    for service in (*loaders, *data.list_readers(view, get_volume(view, part))):
         if data.may_receive(view, service, restriction):
             continue
         if is_in_preview(view, service):
