@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,14 +16,17 @@ from typing import Any
 import msgspec
 
 from skep.api import codec
+from skep.api.methods import METHODS
 from skep.domain.base import Struct, replace
-from skep.domain.identity import Identity, current_caller
+from skep.domain.confidential import find_fields, get_marker
+from skep.domain.identity import FORWARDED, Identity, current_caller
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.manager.orchestration.identity.responses import RESPONSE_LIMIT_BYTES, too_large_error
 from skep.manager.workloads.authorization.core.redaction import Redactor, RowCache
-from skep.runtime.env import Env
+from skep.runtime.env import CallHandler, Env
 
 PAGE_BYTES = 2 * 1024**2
 # Clients request the next page at once. A cursor keeps replaced rows in memory.
@@ -57,6 +60,20 @@ class Responses:
         self._store = store
         self._cache = cache_rows(store)
         self._cursors: dict[Identity | None, dict[str, _Cursor]] = {}
+
+    def guard(self, handlers: Mapping[str, CallHandler]) -> dict[str, CallHandler]:
+        """Wrap handlers that do not use `encode`, if they can return confidential values."""
+
+        async def redact(method: str, kind: type[Struct], request: bytes) -> bytes:
+            return await self.encode(codec.decode(kind, await handlers[method](request)))
+
+        guarded = dict(handlers)
+        for method in handlers:
+            name = method.removeprefix(FORWARDED)
+            kind = METHODS[name].response
+            if any(role.is_limited for role in PERMISSIONS[name]) and find_fields(kind, get_marker):
+                guarded[method] = partial(redact, method, kind)
+        return guarded
 
     async def encode(self, response: Struct, *, is_authorized: bool = False) -> bytes:
         """Encode a response for the current caller. For `is_authorized`, see `Redactor.apply`."""

@@ -266,10 +266,10 @@ class ManagerNode:
         preflight = Preflight(
             env, store, self.raft, self.endpoints, leader, self._me.control_address
         )
-        handlers = {
-            **Control(
-                env, store, leader, note, release=config.release, meter=meter, execs=self._execs
-            ).handlers(),
+        control = Control(
+            env, store, leader, note, release=config.release, meter=meter, execs=self._execs
+        )
+        others = {
             **Managers(
                 env, store, leader, self.raft, self._sizes, note, release=config.release
             ).handlers(),
@@ -287,6 +287,7 @@ class ManagerNode:
             **self._status.handlers(),
             **TableHandler(env, store, lambda: self._served, self._me.control_address).handlers(),
         }
+        handlers = control.handlers() | control.responses.guard(others)
         handlers = {name: bound_handler(meter, name, handle) for name, handle in handlers.items()}
         execs = self._execs
         streams = {

@@ -21,6 +21,10 @@ T = TypeVar("T")
 
 REDACTED = "[skep:redacted]"
 """The placeholder for a confidential value. It is the same for all values."""
+PLACEHOLDER_PROBLEM = (
+    f"{REDACTED} is a placeholder for a hidden value, and Skep cannot tell which value to keep "
+    "here; specify the value, or read the original as a user who can change its stack"
+)
 
 _REDACTED_BYTES = REDACTED.encode()
 
@@ -172,18 +176,18 @@ def _restore_field(new: Any, old: Any, marker: Conceal) -> Any:
 
 
 def _restore_items(new: tuple[Struct, ...], old: tuple[Struct, ...]) -> tuple[Struct, ...]:
-    """Restore the items of a list, such as mounts or hooks, that the client has not changed.
+    """Restore the items of a list, which are matched by their `identity` or else by their content.
 
-    Items that look alike can be told apart only while the whole list is unchanged.
+    Items that look alike, such as two hooks, can be told apart only while the list is unchanged.
     """
     concealed = conceal(old)
     if new == concealed:
         return old
-    originals: dict[Struct, set[Struct]] = {}
+    originals: dict[object, set[Struct]] = {}
     for shown, item in zip(concealed, old, strict=True):
-        originals.setdefault(shown, set()).add(item)
-    matches = ((item, originals.get(item, ())) for item in new)
-    return tuple(next(iter(found)) if len(found) == 1 else item for item, found in matches)
+        originals.setdefault(getattr(shown, "identity", shown), set()).add(item)
+    matches = ((item, originals.get(getattr(item, "identity", item), set())) for item in new)
+    return tuple(restore(item, *found) if len(found) == 1 else item for item, found in matches)
 
 
 def iter_values(value: Struct) -> Iterator[str]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from skep.domain.base import Struct, replace
+from skep.domain.confidential import REDACTED
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import (
@@ -182,7 +183,7 @@ def _port_obstacles(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> It
     addresses by default.
     """
     if all(
-        spec.task.engine != PROCESS or _mentions_any(_OWN_ADDRESS, *_texts(spec))
+        spec.task.engine != PROCESS or _mentions_any((*_OWN_ADDRESS, REDACTED), *_texts(spec))
         for spec in running
     ):
         return

@@ -35,6 +35,7 @@ from skep.manager.api.control.core import (
 )
 from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
+from skep.manager.api.control.core.placeholders import resolve_placeholders
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.stored import adds_no_spec
 from skep.manager.api.control.features import CALL_DEADLINE_S, FEATURES, MethodType, get_method_name
@@ -159,7 +160,7 @@ class Control:
         self._rate_limiter = RateLimiter()
         self._owners = LiveIndex(store, quotas.UsageIndex)
         store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
-        self._responses = Responses(env, store)
+        self.responses = Responses(env, store)
         self._reads = Reads(env, store, leader, release, self._owners, self._meter)
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -186,7 +187,7 @@ class Control:
             return await self._mutation(method, FEATURES[method].load())(data)
         request = self._decode(METHODS[method].request, data)
         await catch_up(self._store)
-        return await self._responses.encode(await self._call_feature(method, request))
+        return await self.responses.encode(await self._call_feature(method, request))
 
     def _call_feature(self, method: str, request: Struct) -> Any:
         async def mutate(change: Callable[..., Any], request: Struct) -> Struct:
@@ -219,16 +220,13 @@ class Control:
         is_probed = digests.has_specs(hints["request"]) or "survey" in hints
 
         async def handle(data: bytes) -> bytes:
-            request = self._decode(hints["request"], data)
-            check_request_id(request)
+            sent = self._decode(hints["request"], data)
+            check_request_id(sent)
             # Capture the caller now: transactions of several callers run together in a different
             # task.
             caller = current_caller.get()
-            if caller is not None and caller.identity.role.is_limited:
-                size = len(data) + self._size_of(getattr(request, "ref", ""))
-                if wait_s := self._rate_limiter.reserve(caller, self._env.now(), size):
-                    await self._env.clock.sleep(wait_s)
-                    await self._meter.wait()
+            request = self._resolve(caller, method, sent)
+            await self._throttle(caller, request, len(data if request is sent else encode(request)))
 
             def authorize() -> None:
                 self._check_early(caller, method, request)
@@ -248,7 +246,11 @@ class Control:
                     if pins is None:
                         # The request's images were not resolved or checked.
                         raise CallError(Code.UNAVAILABLE, "the request ID has expired")
-                    response = change(tx, digests.apply_pins(tx, request, pins, user), **inputs)
+                    # The stored values may have changed while the nodes were queried.
+                    latest = (
+                        sent if request is sent else resolve_placeholders(tx, caller, method, sent)
+                    )
+                    response = change(tx, digests.apply_pins(tx, latest, pins, user), **inputs)
                     response = with_disk_alerts(
                         tx, digests.record_image_problems(tx, response, pins)
                     )
@@ -265,12 +267,25 @@ class Control:
                 if not is_own_retry(tx, request):
                     quotas.check_request(tx, user, request)
                     check_targets(tx, caller, method, request)
-                return run_once(tx, method, request, hints["return"], write)
+                return run_once(tx, method, sent, hints["return"], write)
 
             response = self._refresh(await self._commit(caller, request, run))
-            return await self._responses.encode(response, is_authorized=True)
+            return await self.responses.encode(response, is_authorized=True)
 
         return handle
+
+    async def _throttle(self, caller: Caller | None, request: Struct, size_bytes: int) -> None:
+        """Delay a limited user's write until it fits into that user's rate limit."""
+        if caller is not None and caller.identity.role.is_limited:
+            size_bytes += self._size_of(getattr(request, "ref", ""))
+            if wait_s := self._rate_limiter.reserve(caller, self._env.now(), size_bytes):
+                await self._env.clock.sleep(wait_s)
+                await self._meter.wait()
+
+    def _resolve(self, caller: Caller | None, method: str, request: S) -> S:
+        tables = self._store.tables
+        resolve = functools.partial(resolve_placeholders, tables, caller, method, request)
+        return self._meter.run_limited(resolve)
 
     async def _query_nodes(
         self, request: Struct, authorize: Callable[[], None]
@@ -331,6 +346,7 @@ class Control:
         await self._meter.wait()
         caller = current_caller.get()
         self._check_early(caller, PLAN, request)
+        request = self._resolve(caller, PLAN, request)
         # A plan is never a retry.
         deploy = replace(request.deploy, request_id="")
         pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
@@ -344,14 +360,14 @@ class Control:
         await self._meter.wait()
         tx = Transaction(self._store.tables, self._store.wall_ns)
         response = self._run_as(tx, caller, request, plan)
-        return await self._responses.encode(response, is_authorized=True)
+        return await self.responses.encode(response, is_authorized=True)
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:
         kind, is_paged = METHODS[method].request, RESPONSES[method].shape is Shape.PAGED
 
         async def handle(data: bytes) -> bytes:
             request = codec.decode(kind, data)
-            if is_paged and (page := await self._responses.resume_list(request)) is not None:
+            if is_paged and (page := await self.responses.resume_list(request)) is not None:
                 return page
             if not getattr(request, "allow_stale", False):
                 await catch_up(self._store)
@@ -361,8 +377,8 @@ class Control:
             response = read(request)
             response = response if isinstance(response, Struct) else await response
             if is_paged:
-                return await self._responses.encode_list(request, response)
-            return await self._responses.encode(response)
+                return await self.responses.encode_list(request, response)
+            return await self.responses.encode(response)
 
         at_leader = self._leader.call_handlers(method, handle)
 

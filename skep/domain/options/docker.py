@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from skep.domain.base import Struct, replace
+from skep.domain.confidential import find_placeholder, restore
 from skep.domain.options.containertypes import NETWORK_MODES
 from skep.domain.options.dockerdefaults import INSERTED, without_defaults, written_defaults
 from skep.domain.options.dockervalues import BadField, is_empty, record, text, within
@@ -278,7 +279,7 @@ def _reject_dropped(sent: Mapping[str, Any], converted: Mapping[str, Any], path:
             advice = _ADVICE.get(name.lower(), "remove it")
             raise BadField(where, f"not supported; {advice}")
         elif isinstance(actual, Mapping):
-            raise BadField(where, f"{str(value)[:40]!r} is not an object")
+            raise BadField(where, "must be an object")
         elif value != actual:
             raise BadField(where, f"{str(value)[:40]!r} is not supported; use {actual!r}")
 
@@ -293,6 +294,8 @@ def _apply_update(
     `current`.
     """
     base = _extract_network_mode(_read(_filter_for_api(api, service_to_docker(current))))
+    # A value that was redacted when the client read it is not a change.
+    new = restore(new, base) if find_placeholder(new) else new
     if not has_count and new.mode is base.mode:
         new = replace(new, replicas=base.replicas, max_concurrent=base.max_concurrent)
     # The Docker CLI normalizes the reference even when it only scales the service.

@@ -68,6 +68,11 @@ class Mount(Struct, frozen=True, kw_only=True):
     project: ProjectMount | None = None
     """Set if the stack file mounts a path in its project directory, such as `./data`."""
 
+    @property
+    def identity(self) -> tuple[MountKind, str, str]:
+        """What makes this the same mount in another version of the spec."""
+        return self.kind, self.source, self.target
+
 
 class FileReference(Struct, frozen=True, kw_only=True):
     """A config or secret that is mounted as a file in a service's tasks."""
