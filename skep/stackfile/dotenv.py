@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.stackfile import keys
 from skep.stackfile.errors import Mark, StackFileError, error_at, format_location
-from skep.stackfile.interpolate import Budget, InterpolationError, interpolate
+from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.reader import Cursor
 
@@ -112,7 +112,7 @@ class _DotenvParser:
                 if start["name"] in self._environ:
                     self.variables[start["name"]] = self._environ[start["name"]]
                 return blank.end()
-            raise self.error(position, f"missing '=' after '{start['name'][:60]}'")
+            raise self.error(position, "missing '=' after the variable name")
         position += 1
         while self.text[position : position + 1] in (" ", "\t"):
             position += 1
@@ -142,11 +142,11 @@ class _DotenvParser:
             value, unset = interpolate(raw, self._scope, self._budget)
         except InterpolationError as error:
             raise self.error(position, str(error)) from None
-        for name in unset:
+        for name, dollar in unset.items():
             if name not in self._warned:
                 self._warned.add(name)
                 where = format_location(self._mark(position))
-                self._warn(f"{where}: variable '{name}' is not set; defaulting to an empty string")
+                self._warn(f"{where}: {describe_unset(raw, name, dollar, is_confidential=True)}")
         return value
 
 

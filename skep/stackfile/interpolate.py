@@ -63,6 +63,19 @@ def interpolate(
     return Interpolated(result, interpolator.unset)
 
 
+def describe_unset(text: str, name: str, dollar: int, *, is_confidential: bool) -> str:
+    """Return the warning about an entry of `Interpolated.unset`.
+
+    In a confidential value, a name without braces may be the end of a password such as "pa$word".
+    """
+    if is_confidential and not text.startswith("${", dollar):
+        return (
+            "the variable after '$' is not set; defaulting to an empty string; use '$$' for a "
+            "literal dollar sign"
+        )
+    return f"variable '{name}' is not set; defaulting to an empty string"
+
+
 def _closing_braces(text: str) -> dict[int, int]:
     """Map the offset of each opening brace to that of its closing brace."""
     closing: dict[int, int] = {}
@@ -160,7 +173,7 @@ class _Interpolator:
         )
         if not kind and end != position:
             raise self._error(
-                f"unexpected {self.text[position]!r} after '${{{name}'; use '${{NAME}}', "
+                "unexpected character after the variable name; use '${NAME}', "
                 "'${NAME:-default}' or '${NAME:?message}'",
                 dollar,
             )

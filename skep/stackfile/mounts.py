@@ -147,7 +147,7 @@ def short_tmpfs(text: str) -> Mount:
             driver_options[name] = value
         else:
             raise values.BadValue(
-                f"invalid tmpfs option '{word[:40]}'; use options such as 'size=64m,mode=1777'"
+                f"invalid tmpfs option '{name[:40]}'; use options such as 'size=64m,mode=1777'"
             )
     return Mount(
         kind=MountKind.TMPFS, target=target, driver_options=pairs(driver_options), **settings

@@ -197,7 +197,7 @@ class _Composer:
             )
         tag = getattr(event, "tag", None)
         if tag is not None and tag not in _PLAIN_TAGS and tag not in _MERGE_TAGS:
-            raise error_at(mark, f"tag '{tag}' is not supported; remove it")
+            raise error_at(mark, "this tag is not supported; remove it, or quote the value")
         merge_tag = _MERGE_TAGS.get(tag or "", "")
         anchor = event.anchor
         if anchor is not None:
@@ -228,7 +228,7 @@ class _Composer:
             )
         if name not in self._anchors:
             raise error_at(
-                mark, f"undefined alias '*{name}'; define the anchor '&{name}' before using it"
+                mark, "undefined alias; define its anchor before using it, or quote the value"
             )
         return self._anchors[name]
 

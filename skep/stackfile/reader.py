@@ -100,13 +100,10 @@ class Cursor:
 
     def _type_error(self, expected: str) -> StackFileError:
         name = self.path.rpartition(".")[2] or "the file"
-        actual = {nodes.Mapping: "a map", nodes.Sequence: "a list"}.get(type(self.node))
-        return self.error(f"{name} must be {expected}, got {actual or self._quoted()}")
-
-    def _quoted(self) -> str:
-        assert isinstance(self.node, nodes.Scalar)
-        text = self.node.text
-        return "an empty value" if self.is_null else f"'{text[:40]}{'…' if len(text) > 40 else ''}'"
+        # The value is not quoted, because it may be a password in the wrong place.
+        scalar = "an empty value" if self.is_null else "a single value"
+        actual = {nodes.Mapping: "a map", nodes.Sequence: "a list"}.get(type(self.node), scalar)
+        return self.error(f"{name} must be {expected}, got {actual}")
 
     # ------------------------------------------------------------------------------- files
 

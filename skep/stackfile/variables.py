@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from skep.stackfile import keys, nodes
 from skep.stackfile.errors import Mark, error_at, format_location
-from skep.stackfile.interpolate import Budget, InterpolationError, interpolate
+from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
 
 # As in Compose, this holds the stack name and overrides the value from the environment.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -21,6 +21,13 @@ _NAMED = frozenset(
         *("services", "environment", "labels", "networks", "driver_opts", "volumes", "configs"),
         *("secrets", "annotations", "sysctls", "storage_opt", "extra_hosts", "options"),
         "depends_on",
+    }
+)
+# Only below these keys is a value certain not to be confidential, so that warnings may quote it.
+_PUBLIC = frozenset(
+    {
+        *("name", "image", "user", "hostname", "working_dir", "ports", "expose", "networks"),
+        *("replicas", "placement", "resources"),
     }
 )
 _PWD = re.compile(r"\$\{?PWD\b")
@@ -55,7 +62,7 @@ class Variables:
         self._warned: set[str] = set()
         # Nodes that are shared through aliases are interpolated once. Holding a reference to them
         # prevents their `id()` from being reused.
-        self._cache: dict[tuple[int, bool], tuple[nodes.Node, nodes.Node]] = {}
+        self._cache: dict[tuple[int, bool, bool], tuple[nodes.Node, nodes.Node]] = {}
 
     def with_defaults(self, defaults: Mapping[str, str]) -> Variables:
         """Return a copy that falls back to `defaults` for variables that are not set."""
@@ -63,29 +70,41 @@ class Variables:
         merged._budget = self._budget
         return merged
 
-    def interpolate_tree(self, node: nodes.Node, *, has_user_keys: bool = False) -> nodes.Node:
+    def interpolate_tree(
+        self, node: nodes.Node, *, has_user_keys: bool = False, is_public: bool = False
+    ) -> nodes.Node:
         """Return the interpolated tree. If a scalar fails, the error is stored in that scalar."""
         if self._is_raw:
             return node
         if isinstance(node, nodes.Scalar):
-            return self._scalar(node) if "$" in node.text else node
-        key = (id(node), has_user_keys)
+            return self._scalar(node, is_public) if "$" in node.text else node
+        key = (id(node), has_user_keys, is_public)
         if key not in self._cache:
-            self._cache[key] = (node, self._compound(node, has_user_keys))
+            self._cache[key] = (node, self._compound(node, has_user_keys, is_public))
         return self._cache[key][1]
 
-    def _compound(self, node: nodes.Sequence | nodes.Mapping, has_user_keys: bool) -> nodes.Node:
+    def _compound(
+        self, node: nodes.Sequence | nodes.Mapping, has_user_keys: bool, is_public: bool
+    ) -> nodes.Node:
         if isinstance(node, nodes.Sequence):
-            return replace(node, items=tuple(self.interpolate_tree(item) for item in node.items))
+            return replace(
+                node,
+                items=tuple(
+                    self.interpolate_tree(item, is_public=is_public) for item in node.items
+                ),
+            )
         entries = []
         for name, value in node.entries:
             if has_user_keys or not name.text.startswith("x-") or name.text in keys.EXTENSIONS:
                 is_map_of_names = not has_user_keys and name.text in _NAMED
-                value = self.interpolate_tree(value, has_user_keys=is_map_of_names)
+                is_open = is_public or (not has_user_keys and name.text in _PUBLIC)
+                value = self.interpolate_tree(
+                    value, has_user_keys=is_map_of_names, is_public=is_open
+                )
             entries.append((name, value))
         return replace(node, entries=tuple(entries))
 
-    def _scalar(self, node: nodes.Scalar) -> nodes.Scalar:
+    def _scalar(self, node: nodes.Scalar, is_public: bool) -> nodes.Scalar:
         try:
             result = interpolate(node.text, self.environ, self._budget)
         except InterpolationError as error:
@@ -94,9 +113,8 @@ class Variables:
             if name not in self._warned:
                 self._warned.add(name)
                 location = format_location(_dollar(node, position))
-                self._warn(
-                    f"{location}: variable '{name}' is not set; defaulting to an empty string"
-                )
+                problem = describe_unset(node.text, name, position, is_confidential=not is_public)
+                self._warn(f"{location}: {problem}")
         is_relative = _PWD.match(node.text) is not None
         return replace(
             node, text=result.text, is_plain=False, dollars=(), is_pwd_relative=is_relative

@@ -103,10 +103,10 @@ def _volume(default: ParsedVolume, key: str, cursor: Cursor) -> ParsedVolume:
         )
     driver = fields.read("driver", Cursor.text, "").strip()
     options: Pairs = fields.read("driver_opts", Cursor.labels, ())
-    if driver in ("", "default", "local") and (device := _find_relative_device(options)):
+    if driver in ("", "default", "local") and _find_relative_device(options):
         fields["driver_opts"].add_deploy_error(
-            f"the device '{device[:60]}' is not an absolute path on a node; mount the path "
-            f"directly in the services instead, as in '{device[:60]}:/data'"
+            "the device is not an absolute path on a node; mount the path directly in the services "
+            "instead, as in './data:/data'"
         )
     return ParsedVolume(
         name or default.name,

@@ -153,10 +153,12 @@ async def edit(cluster: Cluster, params: Params) -> Plan:
 
 def _parse_env(lines: str) -> dict[str, str]:
     env = {}
-    for line in filter(str.strip, lines.splitlines()):
+    for number, line in enumerate(lines.splitlines(), 1):
+        if not line.strip():
+            continue
         key, separator, value = line.partition("=")
         if not separator or not key.strip():
-            raise BadRequest(f"invalid environment variable {line[:60]!r}: expected KEY=VALUE")
+            raise BadRequest(f"invalid environment variable in line {number}: expected KEY=VALUE")
         env[key.strip()] = value
     return env
 

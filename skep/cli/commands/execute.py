@@ -65,7 +65,7 @@ def parse_environment(entries: Sequence[str], *, is_tty: bool) -> Pairs:
     for entry in entries:
         name, separator, value = entry.partition("=")
         if not name:
-            raise Failure(f"invalid --env '{entry}': variable name is empty", Exit.USAGE)
+            raise Failure("invalid --env: variable name is empty", Exit.USAGE)
         if separator:
             env[name] = value
         elif name in os.environ:

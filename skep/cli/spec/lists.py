@@ -41,10 +41,8 @@ def named_values(flag: str, texts: Iterable[str], *, expected: str = "NAME=VALUE
     for text in texts:
         name, separator, value = text.partition("=")
         if not name or not separator:
-            missing_part = "value" if name else "name"
-            raise Failure(
-                f"{flag}: '{text}' has no {missing_part}; expected {expected}", Exit.USAGE
-            )
+            problem = f"'{name}' has no value" if name else "a value has no name"
+            raise Failure(f"{flag}: {problem}; expected {expected}", Exit.USAGE)
         parsed[name] = value
     return pairs(parsed)
 

@@ -12,7 +12,7 @@ from skep.domain.options.values import name_problem
 from skep.domain.rows.users import STACKS_PATTERN
 from skep.domain.spec.imagename import DOCKER_HUB
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
-from skep.errors import Rejected, invalid_field
+from skep.errors import invalid_field
 
 NAME_LIMIT = 64
 
@@ -64,18 +64,12 @@ def _check_file(spec: ConfigSpec | SecretSpec, kind: str, limit: int, field: str
 
 
 def _check_template(spec: ConfigSpec | SecretSpec, kind: str, field: str) -> None:
-    """Validate a templated config or secret without revealing secret data in the error."""
+    """Validate a templated config or secret. Errors give only a position in its data."""
     try:
         check_file(spec.data.decode(), field)
     except UnicodeDecodeError:
         raise invalid_field(
             field, f"{kind} {spec.name!r} is a template and must be UTF-8 text"
-        ) from None
-    except Rejected:
-        if isinstance(spec, ConfigSpec):
-            raise
-        raise invalid_field(
-            field, f"{kind} {spec.name!r} contains an unsupported template expression"
         ) from None
 
 

@@ -10,6 +10,10 @@ from skep.domain.base import Pairs, pairs
 from skep.domain.options.values import BadValue
 
 _INT64 = range(-(2**63), 2**63)
+_JSON_TYPES = {
+    **{str: "a string", bool: "a boolean", int: "an integer", float: "a decimal number"},
+    **{list: "a list", dict: "an object", type(None): "null"},
+}
 
 
 class BadField(BadValue):
@@ -41,9 +45,7 @@ def text(value: Any) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise BadValue(
-            f"{value[:40]!r} contains an unpaired surrogate and is not valid Unicode"
-        ) from None
+        raise BadValue("contains an unpaired surrogate and is not valid Unicode") from None
     return value
 
 
@@ -102,4 +104,7 @@ def is_empty(value: Any) -> bool:
 
 
 def _type_error(value: Any, expected: str) -> BadValue:
-    return BadValue(f"{str(value)[:40]!r} is not {expected}")
+    """Return an error that does not quote the value, which may be a password."""
+    if type(value) is int and value not in _INT64:
+        return BadValue(f"must be {expected}, got a number that does not fit in 64 bits")
+    return BadValue(f"must be {expected}, got {_JSON_TYPES.get(type(value), 'another type')}")

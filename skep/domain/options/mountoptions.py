@@ -42,6 +42,9 @@ _OPTIONS_BY_TYPE = {
         "tmpfs": _TMPFS,
     }.items()
 }
+_WELL_KNOWN = frozenset({"bind", "rbind", "dev", "suid", "credentials"}).union(
+    *_OPTIONS_BY_TYPE.values()
+)
 _CREDENTIALS = frozenset({"pass", "password", "user", "username"})
 _CREDENTIAL = re.compile(r"""[^\x00-\x1f\x7f"\\]*""")
 _VALUE = re.compile(r"[A-Za-z0-9_.:%@\[\]-]*")
@@ -76,10 +79,12 @@ def find_unsafe_volume_options(options: Pairs, *, is_expanded: bool) -> str:
         device = _TEMPLATE.sub("x", device)
     if by_name.keys() - {"type", "o", "device"} or kind not in _OPTIONS_BY_TYPE:
         return _HOST_BACKED_VOLUME
-    for word in filter(None, flags.split(",")):
+    for number, word in enumerate(flags.split(","), 1):
         name, _, value = word.partition("=")
-        if name not in _OPTIONS_BY_TYPE[kind]:
-            return f"the mount option {name[:40]!r} (treated as {_HOST_BACKED_VOLUME})"
+        if word and name not in _OPTIONS_BY_TYPE[kind]:
+            # The word may be the rest of a password that contains a comma.
+            option = repr(name) if name in _WELL_KNOWN else f"number {number} in 'o'"
+            return f"the mount option {option} (treated as {_HOST_BACKED_VOLUME})"
         if not (_CREDENTIAL if name in _CREDENTIALS else _VALUE).fullmatch(value):
             return f"special characters in the mount option {name!r}"
     return "" if _DEVICE.fullmatch(device) else "special characters in a volume's device"

@@ -404,10 +404,15 @@ def parse_key_values(list_type: Type, text: str) -> Any:
         for name in (candidate.flag.name, *candidate.flag.short.split())
     }
     fields: dict[str, Any] = {}
-    for part in text.split(","):
+    for number, part in enumerate(text.split(","), 1):
         name, sign, value = part.partition("=")
         if name not in rows:
-            raise BadValue(f"unknown option '{part}'; valid options are {', '.join(rows)}")
+            # After a map's entry, the text may be the rest of a value that contains a comma.
+            has_map = any(
+                row.type.shape is Shape.MAP and row.field in fields for row in rows.values()
+            )
+            unknown = f"number {number}" if has_map else repr(name[:40])
+            raise BadValue(f"unknown option {unknown}; valid options are {', '.join(rows)}")
         option = rows[name]
         previous = fields.get(option.field)
         if option.type.shape is Shape.MAP:

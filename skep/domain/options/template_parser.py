@@ -1,6 +1,7 @@
 """A parser for the supported subset of Go templates: fields, strings, a few functions and `if`.
 
-Each action between `{{` and `}}` is parsed into a value. An error quotes the unsupported action.
+Each action between `{{` and `}}` is parsed into a value. An error gives the position of the
+unsupported action, because the text may be part of a password.
 """
 
 from __future__ import annotations
@@ -49,13 +50,14 @@ Part = Value | Branch
 
 
 class BadTemplate(ValueError):
-    """An action that cannot be parsed. The message is its source text.
+    """An action that cannot be parsed. The message is its position, such as "character 5".
 
     `is_open` means that the action or block is never closed.
     """
 
-    def __init__(self, action: str, *, is_open: bool = False) -> None:
-        super().__init__(action)
+    def __init__(self, text: str, offset: int, *, is_open: bool = False) -> None:
+        line, column = text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset)
+        super().__init__(f"line {line}, character {column}" if line > 1 else f"character {column}")
         self.is_open = is_open
 
 
@@ -80,7 +82,7 @@ def parse(
     parser = _Parser(text, is_known, on_token)
     parts, closer = parser.parts(0)
     if closer:
-        raise BadTemplate(parser.action)
+        raise BadTemplate(text, parser.action_at)
     return parts
 
 
@@ -99,7 +101,7 @@ class _Parser:
         self, text: str, is_known: Callable[[Value], bool], on_token: Callable[[], None]
     ) -> None:
         self._on_token = on_token
-        self.action = ""
+        self.action_at = 0
         self._text = text
         self._is_known = is_known
         self._position = 0
@@ -136,23 +138,20 @@ class _Parser:
         while (end := _END.match(self._text, position)) is None:
             token = _TOKEN.match(self._text, position)
             if token is None:
-                close = self._text.find("}}", position)
-                if close < 0:
-                    raise BadTemplate(self._text[start : start + 40], is_open=True)
-                raise BadTemplate(self._text[start : close + 2])
+                raise BadTemplate(self._text, start, is_open=self._text.find("}}", position) < 0)
             assert token.lastgroup, token
             self._on_token()
             tokens.append(_Token(token.lastgroup, token[token.lastgroup]))
             position = token.end()
-        self.action = self._text[start : end.end()]
+        self.action_at = start
         self._position = end.end()
         self._trims_next = end["trim"] is not None
         return tuple(tokens)
 
     def _branch(self, condition: tuple[_Token, ...], depth: int) -> Branch:
-        opened = self.action
+        opened_at = self.action_at
         if depth > DEPTH_LIMIT:
-            raise BadTemplate(opened)
+            raise BadTemplate(self._text, opened_at)
         value = self._value(condition)
         then, closer = self.parts(depth)
         otherwise: tuple[Part, ...] = ()
@@ -161,16 +160,16 @@ class _Parser:
         if [token.text for token in closer] == ["else"]:
             otherwise, closer = self.parts(depth)
         if not closer:
-            raise BadTemplate(opened, is_open=True)
+            raise BadTemplate(self._text, opened_at, is_open=True)
         if [token.text for token in closer] != ["end"]:
-            raise BadTemplate(self.action)
+            raise BadTemplate(self._text, self.action_at)
         return Branch(value, then, otherwise)
 
     def _value(self, tokens: tuple[_Token, ...]) -> Value:
         rest = deque(tokens)
         value = self._expression(rest, 0)
         if rest or not self._is_known(value):
-            raise BadTemplate(self.action)
+            raise BadTemplate(self._text, self.action_at)
         return value
 
     def _expression(self, tokens: deque[_Token], depth: int) -> Value:
@@ -185,7 +184,7 @@ class _Parser:
 
     def _term(self, tokens: deque[_Token], depth: int) -> Value:
         if not tokens or depth > DEPTH_LIMIT:
-            raise BadTemplate(self.action)
+            raise BadTemplate(self._text, self.action_at)
         first = tokens.popleft()
         if first.kind in ("text", "raw", "number"):
             return first.text
@@ -195,4 +194,4 @@ class _Parser:
             value = self._expression(tokens, depth + 1)
             if tokens and tokens.popleft() == _Token("mark", ")"):
                 return value
-        raise BadTemplate(self.action)
+        raise BadTemplate(self._text, self.action_at)

@@ -202,13 +202,13 @@ def _parse(
     except BadTemplate as error:
         if error.is_open:
             raise Rejected(
-                f'{field}: unclosed template "{error}"; use {{{{"{{{{"}}}} for literal braces',
+                f'{field}: unclosed template at {error}; use {{{{"{{{{"}}}} for literal braces',
                 field=field,
             ) from None
         calls = "".join(f', {{{{{name} "NAME"}}}}' for name in functions)
         raise Rejected(
-            f"{field}: unknown template {error}; supported templates are {KNOWN}{calls}; use "
-            '{{"{{"}} for literal braces',
+            f"{field}: unknown template at {error}; supported templates are {KNOWN}{calls}; "
+            'use {{"{{"}} for literal braces',
             field=field,
         ) from None
 

@@ -308,11 +308,11 @@ def _word(text: str, position: int) -> tuple[str, int]:
 def split_templated_command(text: str) -> tuple[str, ...]:
     """Split a command line that may contain templates. Reject templates that span several words."""
     args = split_command(text)
-    for word in args:
+    for number, word in enumerate(args, 1):
         if word.count("{{") != word.count("}}"):
             raise BadValue(
-                f"template is split by a space at '{word}'; quote the template or remove the "
-                "spaces inside its braces"
+                f"template is split by a space in word {number}; quote the template or remove "
+                "the spaces inside its braces"
             )
     return args
 

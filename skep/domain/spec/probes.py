@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from skep.domain.confidential import PLACEHOLDER_PROBLEM, REDACTED
 from skep.errors import Rejected
 
 HTTP = "HTTP"
@@ -51,6 +52,8 @@ def parse_probe(kind: str, address: str) -> ProbeTarget:
     Raises:
         Rejected: The address is malformed, or names a host other than the task itself.
     """
+    if REDACTED in address:
+        raise Rejected(PLACEHOLDER_PROBLEM)
     match = _ADDRESS.fullmatch(address)
     assert match is not None, address
     scheme, authority, path = (match[1] or "").lower(), match[2], match[3]
@@ -59,23 +62,23 @@ def parse_probe(kind: str, address: str) -> ProbeTarget:
     host, port = (parts[1] or "", parts[2]) if parts else (authority, "")
     if not address or (kind == TCP and (scheme or path or not port)):
         expected = "a port" if kind == TCP else "a port and a path"
-        raise Rejected(f"invalid {kind} probe {address[:80]!r}: must be {expected}, {example}")
+        raise Rejected(f"invalid {kind} probe: must be {expected}, {example}")
     if host.lower() not in _LOCAL_HOSTS:
         raise Rejected(
-            f"invalid host {host[:80]!r}: probes connect only to the task itself, on any of its "
-            f"addresses; use localhost, {example}"
+            "invalid host: probes connect only to the task itself, on any of its addresses; "
+            f"use localhost, {example}"
         )
     if kind == TCP:
         return ProbeTarget(_parse_port(port))
     scheme = scheme or "http"
     if scheme not in _DEFAULT_PORTS:
-        raise Rejected(f"invalid scheme {scheme[:20]!r}: must be http or https")
+        raise Rejected("invalid scheme: must be http or https")
     if len(path) > PATH_LIMIT:
         raise Rejected(f"path is too long: {len(path)} characters, the limit is {PATH_LIMIT}")
     if not _PATH.fullmatch(path):
         raise Rejected(
-            f"invalid path {path[:80]!r}: templates are not supported, and special characters "
-            "must be percent-encoded, such as %20 for a space"
+            "invalid path: templates are not supported, and special characters must "
+            "be percent-encoded, such as %20 for a space"
         )
     path = path if path.startswith("/") else f"/{path}"
     return ProbeTarget(_parse_port(port or _DEFAULT_PORTS[scheme]), scheme, path)
@@ -83,5 +86,5 @@ def parse_probe(kind: str, address: str) -> ProbeTarget:
 
 def _parse_port(text: str) -> int:
     if len(text) > 5 or not 0 < int(text) < 65536:
-        raise Rejected(f"invalid port {text[:20]}: must be between 1 and 65535")
+        raise Rejected("invalid port: must be between 1 and 65535")
     return int(text)

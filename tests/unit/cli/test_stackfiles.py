@@ -314,7 +314,7 @@ def test_invalid_dotenv_line_is_skipped(shell: Shell) -> None:
         "$$(x)",
         "5$$",
     ]
-    assert "missing '=' after 'this'; skipping this line" in shell.err
+    assert "missing '=' after the variable name; skipping this line" in shell.err
     assert shell.skep(f"stack config --env-file {env} -c {path}") == 2
 
 

@@ -211,7 +211,7 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
     ("line", "expected"),
     [
         ("hostname: a_", "a.yml:5:15: hostname: 'a_' is not a valid hostname"),
-        ("hostname: '{{.Task.Slt}}'", "unknown template {{.Task.Slt}}"),
+        ("hostname: '{{.Task.Slt}}'", "unknown template at character 1"),
         (
             "network_mode: service:db",
             "a.yml:5:19: network_mode: cannot share the network of another container "
@@ -394,7 +394,7 @@ def test_env_file() -> None:
         ("[{required: true}]", "requires 'path'"),
         ("[{path: web.env, format: toml}]", "format must be 'raw'"),
         ("latin1", "/srv/latin1: not valid UTF-8"),
-        ("site.conf", "site.conf:1:8: missing '=' after 'listen'"),
+        ("site.conf", "site.conf:1:8: missing '=' after the variable name"),
     ],
 )
 def test_invalid_env_file_is_rejected(value: str, expected: str) -> None:

@@ -281,7 +281,7 @@ def test_container_labels_on_process_warn() -> None:
         "a.yml:4:13: 'labels' applies to containers, and this service runs as a process; use "
         "deploy.labels to label the service",
     )
-    assert "labels must be a map, got 'x'" in load_errors(service("labels: x"))[0]
+    assert "labels must be a map, got a single value" in load_errors(service("labels: x"))[0]
 
 
 def test_global_mode() -> None:

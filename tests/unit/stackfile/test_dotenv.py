@@ -63,7 +63,7 @@ def test_invalid_lines_can_be_skipped() -> None:
 
 def test_unset_variable_warns_once_with_location() -> None:
     lines: list[str] = []
-    read_dotenv("A=1\nB=$NO\nC=$NO", file=".env", environ={}, warn=lines.append)
+    read_dotenv("A=1\nB=${NO}\nC=$NO", file=".env", environ={}, warn=lines.append)
     assert lines == [".env:2:3: variable 'NO' is not set; defaulting to an empty string"]
 
 
@@ -71,7 +71,7 @@ def test_unset_variable_warns_once_with_location() -> None:
     ("text", "expected"),
     [
         ("A=1\n=2", ".env:2:1: invalid line; use NAME=value, or start a comment with '#'"),
-        ("A=1\nB x", ".env:2:3: missing '=' after 'B'"),
+        ("A=1\nB x", ".env:2:3: missing '=' after the variable name"),
         ("A='1", ".env:1:3: unterminated quoted value; add a closing '"),
         ('A="1\n', '.env:1:3: unterminated quoted value; add a closing "'),
         ("A='1''2'", ".env:1:6: invalid line; use NAME=value, or start a comment with '#'"),

@@ -54,8 +54,8 @@ def test_variables(text: str, expected: str, unset: tuple[str, ...]) -> None:
         ("${NO:-${A}", "unterminated"),
         ("${}", "use '$$'"),
         ("${1}", "use '$$'"),
-        ("${A!x}", "unexpected '!'"),
-        ("${A:=x}", "unexpected ':'"),
+        ("${A!x}", "unexpected character"),
+        ("${A:=x}", "unexpected character"),
         ("${A:-" * (DEPTH_LIMIT + 1) + "}" * (DEPTH_LIMIT + 1), "deep"),
     ],
 )

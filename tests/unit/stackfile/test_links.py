@@ -126,7 +126,7 @@ def test_includes_are_resolved_without_interpolation() -> None:
         ),
         (
             {"a.yml": "include: b.yml"},
-            "shop/a.yml:1:10: include must be a list, got 'b.yml'",
+            "shop/a.yml:1:10: include must be a list, got a single value",
         ),
         (
             {"a.yml": "include: [{env_file: x}]"},

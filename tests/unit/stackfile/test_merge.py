@@ -176,7 +176,7 @@ def test_error_found_after_merging_has_original_location() -> None:
     base = service("environment: {A: '{{.Nope}}'}")
     override = service("deploy: {labels: {A: b}}")
     (line,) = load_errors(base, override)
-    assert line.startswith("a.yml:4:22: environment: unknown template {{.Nope}}; supported")
+    assert line.startswith("a.yml:4:22: environment: unknown template at character 1; supported")
 
 
 def test_incompatible_types_are_rejected_with_both_locations() -> None:

@@ -200,7 +200,7 @@ def test_duplicate_network_name_is_rejected_with_both_locations() -> None:
             "a.yml:5:16: network 'other' is not defined in the top-level 'networks:' section; add "
             "it",
         ),
-        ("x", "networks must be a map, got 'x'"),
+        ("x", "networks must be a map, got a single value"),
         ("[[a]]", "a.yml:5:16: networks[0] must be a string, got a list"),
         ("{back: [x]}", "back must be a map, got a list"),
         ("{back: {aliases: x}}", "aliases must be a list"),

@@ -258,7 +258,7 @@ def test_health_checks(health: str, expected: HealthCheck) -> None:
 
 def test_unset_variable_warns() -> None:
     warnings: list[str] = []
-    files = [StackText("f", "services: {a: {command: 'x $NO'}}")]
+    files = [StackText("f", "services: {a: {command: 'x ${NO}'}}")]
     stackfile.read(files, ReadOptions({}, name="s", warn=warnings.append))
     assert warnings == ["f:1:28: variable 'NO' is not set; defaulting to an empty string"]
 
@@ -292,7 +292,7 @@ def with_service(*lines: str) -> str:
         ("deploy: {replicas: 1.5}", "replicas: '1.5' is not an integer"),
         ("deploy: [a]", "s.yml:4:13: deploy must be a map, got a list"),
         ("user: [a]", "s.yml:4:11: user must be a string, got a list"),
-        ("ports: 80", "ports must be a list, got '80'"),
+        ("ports: 80", "ports must be a list, got a single value"),
         ("ports: ['0:80']", "s.yml:4:13: ports[0]: port 0 is out of range"),
         ("ports: ['80:70000']", "port 70000 is out of range: must be between 1 and 65535"),
         ("ports: ['80:x']", "'x' is not a port number; expected a port such as '8080:80'"),
@@ -343,7 +343,7 @@ def with_service(*lines: str) -> str:
         ("environment: [[a]]", "must be a string, got a list"),
         ("entrypoint: 'x ${A:?no tag}'", "variable 'A' must be set: no tag"),
         ("working_dir: ${}", "s.yml:4:18: '${' must be followed by a variable name"),
-        ("user: !rest null", "tag '!rest' is not supported"),
+        ("user: !rest null", "s.yml:4:11: this tag is not supported"),
     ],
 )
 def test_invalid_service_is_rejected(line: str, expected: str) -> None:
@@ -355,7 +355,7 @@ def test_invalid_service_is_rejected(line: str, expected: str) -> None:
     [
         ("", "s.yml:1:1: the file is empty"),
         ("- a", "s.yml:1:1: the file must be a map, got a list"),
-        ("hello", "the file must be a map, got 'hello'"),
+        ("hello", "the file must be a map, got a single value"),
         ("version: '3'", "the stack has no services"),
         ("services: {}", "the stack has no services"),
         ("services: {a: }", "s.yml:1:12: service 'a' is empty"),
@@ -387,7 +387,7 @@ def test_invalid_service_is_rejected(line: str, expected: str) -> None:
         ),
         ("a: \x07", "s.yml:1:4: character '\\x07' is not allowed"),
         ("a: \ud800", "character '\\ud800' is not allowed"),
-        ("a: *b", "undefined alias '*b'"),
+        ("a: *b", "undefined alias; define its anchor"),
         ("a: &a [*a]", "alias '*a' is recursive"),
         ("[a]: b", "a key must be a non-empty string"),
         ("<<: 1", "the value of '<<' must be a map"),

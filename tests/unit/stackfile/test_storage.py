@@ -189,7 +189,7 @@ def test_tmpfs(text: str, expected: Mount) -> None:
             "volumes: [{source: data, target: /c, volume: {subpath: ../a}}]",
             "must be a relative path without '..'",
         ),
-        ("tmpfs: '/c:siez=5'", "invalid tmpfs option 'siez=5'"),
+        ("tmpfs: '/c:siez=5'", "invalid tmpfs option 'siez'"),
         ("tmpfs: [/c, /c]", "duplicate mount point /c"),
     ],
 )
@@ -207,7 +207,7 @@ def test_invalid_mount_is_rejected(line: str, expected: str) -> None:
         ),
         ("{d: {drivre: x}}", "unknown key 'drivre' in a volume; did you mean 'driver'?"),
         ("{d: {name: 'a b'}}", "invalid volume name 'a b'"),
-        ("{d: x}", "d must be a map, got 'x'"),
+        ("{d: x}", "d must be a map, got a single value"),
         ("[d]", "volumes must be a map"),
     ],
 )
@@ -324,9 +324,12 @@ def test_invalid_config_or_secret_reference_is_rejected(line: str, expected: str
         ("{file: large}", "a.yml:5:21: /srv/large: file exceeds the limit of 1000 KiB"),
         ("{environment: NO}", "variable 'NO' is not set"),
         ("{content: x, template_driver: jinja}", "template_driver must be 'golang', got"),
-        ("{content: '{{.x}}', template_driver: golang}", "a.yml:5:24: unknown template {{.x}}"),
+        (
+            "{content: '{{.x}}', template_driver: golang}",
+            "a.yml:5:24: unknown template at character 1",
+        ),
         ("{content: x, name: 'a b'}", "invalid name 'a b'"),
-        ("x", "c must be a map, got 'x'"),
+        ("x", "c must be a map, got a single value"),
     ],
 )
 def test_invalid_config_is_rejected(config: str, expected: str) -> None:

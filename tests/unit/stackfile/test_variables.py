@@ -29,7 +29,7 @@ services:
 
 
 def test_one_warning_per_variable_with_exact_location() -> None:
-    stack = load(SCRIPT % ("ONE}", "TWO}", "ONE}$THREE"))
+    stack = load(SCRIPT % ("ONE}", "TWO}", "ONE}${THREE}"))
     assert stack.warnings == (
         "a.yml:6:21: variable 'ONE' is not set; defaulting to an empty string",
         "a.yml:10:13: variable 'TWO' is not set; defaulting to an empty string",
@@ -42,8 +42,8 @@ def test_one_warning_per_variable_with_exact_location() -> None:
 def test_errors_point_at_the_dollar_sign() -> None:
     assert load_errors(SCRIPT % ("A:?}", "B!}", "C")) == [
         "a.yml:6:21: variable 'A' must be set; set it in the environment or with --env-file",
-        "a.yml:10:13: unexpected '!' after '${B'; use '${NAME}', '${NAME:-default}' or "
-        "'${NAME:?message}'",
+        "a.yml:10:13: unexpected character after the variable name; use '${NAME}', "
+        "'${NAME:-default}' or '${NAME:?message}'",
         "a.yml:16:17: unterminated '${'; add a closing '}', or use '$$' for a literal dollar sign",
     ]
 

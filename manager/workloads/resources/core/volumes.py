@@ -157,8 +157,8 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
 
 
 def _describe_driver(row: Volume) -> str:
-    options = ", ".join(f"{name}={value}" for name, value in row.driver_options)
-    return f"the driver '{row.driver or LOCAL}'{f' and {options}' if options else ''}"
+    names = ", ".join(name for name, _ in row.driver_options)
+    return f"the driver '{row.driver or LOCAL}'{f' and the options {names}' if names else ''}"
 
 
 def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:

@@ -216,19 +216,19 @@ def test_docker_keys_map_to_spec_fields(path: str, value: Any, field: str, expec
             {"Seccomp": {"Mode": "custom", "Profile": "?"}},
             "Privileges.Seccomp.Profile: a profile must be a base64-encoded JSON object",
         ),
-        (f"{RUN}.StopGracePeriod", "5s", "StopGracePeriod: '5s' is not an integer"),
+        (f"{RUN}.StopGracePeriod", "5s", "StopGracePeriod: must be an integer, got a string"),
         (
             "TaskTemplate.RestartPolicy.Condition",
             "always",
             "invalid value 'always': must be none, on-",
         ),
-        ("TaskTemplate", 5, "TaskTemplate: '5' is not an object"),
+        ("TaskTemplate", 5, "TaskTemplate: must be an object"),
         (
             "Mode",
             {"Replicated": {}, "Global": {}},
             "Mode: Replicated and Global are mutually exclusive",
         ),
-        ("Name", "\ud800", "Name: .* unpaired surrogate"),
+        ("Name", "\ud800", "Name: contains an unpaired surrogate"),
     ],
 )
 def test_unsupported_or_invalid_setting_is_rejected(path: str, value: Any, error: str) -> None:

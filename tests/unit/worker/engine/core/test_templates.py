@@ -69,7 +69,7 @@ def test_unknown_template_error_lists_supported_templates(text: str) -> None:
     with pytest.raises(Rejected) as caught:
         expand("x " + text, VALUES, "spec.task.run.args[1]")
     assert caught.value.field == "spec.task.run.args[1]"
-    assert text in str(caught.value)
+    assert "template at character 3;" in str(caught.value)
     assert "{{.Task.ID}}" in str(caught.value) or "unclosed template" in str(caught.value)
 
 

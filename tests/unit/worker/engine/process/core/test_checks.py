@@ -30,7 +30,7 @@ from skep.worker.engine.process.core.checks import check_spec
             "health.test",
             "NUL byte",
         ),
-        (RunSpec(command=("a", "{{.X}}")), "command[1]", "unknown template {{.X}}"),
+        (RunSpec(command=("a", "{{.X}}")), "command[1]", "unknown template at character 1"),
     ],
 )
 def test_invalid_specs_are_rejected(run: RunSpec, field: str, message: str) -> None:
