@@ -1,4 +1,4 @@
-"""The seccomp allowlist for sandboxed processes, enforced with libseccomp.
+"""The seccomp allowlist for GlusterFS.
 
 GlusterFS needs CAP_SYS_ADMIN for `trusted.*` attributes. That capability would also allow mounts,
 namespaces, BPF, file system ioctls and forged device events, so only the listed system calls are
@@ -7,15 +7,14 @@ allowed.
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import os
 import socket
 import termios
 
+from skep.runtime.confinement.seccomp import ALL_BITS, SyscallFilter
+
 FUSE_DEV_IOC_CLONE = 0x8004E500
 
-# System calls that do not exist on an architecture are skipped.
 _ALLOWED = """
     accept accept4 access alarm arch_prctl bind brk capget chdir chmod chown clock_getres
     clock_gettime clock_nanosleep close close_range connect copy_file_range creat dup dup2 dup3
@@ -37,72 +36,18 @@ _ALLOWED = """
     sync_file_range syncfs sysinfo tgkill time timerfd_create timerfd_settime times truncate umask
     uname unlink unlinkat utime utimensat utimes vfork wait4 waitid write writev
 """
-_ALLOW, _ERRNO = 0x7FFF0000, 0x00050000
-_MASKED_EQUAL, _ALL_BITS = 7, 0xFFFFFFFF
-_NAMESPACE_FLAGS = 0x7E020000
-_PR_SET_NAME = 15
-# madvise values of 32 and above are privileged.
-_PRIVILEGED_ADVICE = 0xFFFFFFE0
 _IOCTLS = (termios.FIONREAD, termios.FIONBIO, termios.FIOCLEX, FUSE_DEV_IOC_CLONE)
-# Each entry is a system call and the (argument, mask, value) conditions under which it is allowed.
-_CONDITIONAL = (
-    ("clone", ((0, _NAMESPACE_FLAGS, 0),)),
-    ("prctl", ((0, _ALL_BITS, _PR_SET_NAME),)),
-    ("madvise", ((2, _PRIVILEGED_ADVICE, 0),)),
-    *(("ioctl", ((1, _ALL_BITS, request),)) for request in _IOCTLS),
-    *(
-        ("socket", ((0, _ALL_BITS, family),))
-        for family in (socket.AF_UNIX, socket.AF_INET, socket.AF_INET6)
-    ),
-    ("socket", ((0, _ALL_BITS, socket.AF_NETLINK), (2, _ALL_BITS, socket.NETLINK_ROUTE))),
-)
 
 
-class _Comparison(ctypes.Structure):
-    _fields_ = (
-        ("argument", ctypes.c_uint),
-        ("operator", ctypes.c_int),
-        ("mask", ctypes.c_uint64),
-        ("value", ctypes.c_uint64),
-    )
-
-
-class SyscallFilter:
-    """The seccomp filter.
-
-    Create it while the host's libraries are still visible. Raises OSError on failure.
-    """
-
-    def __init__(self) -> None:
-        self._library = ctypes.CDLL("libseccomp.so.2")
-        self._library.seccomp_init.restype = ctypes.c_void_p
-        # With ENOSYS, libraries fall back to older calls, such as from clone3 to clone.
-        self._context = ctypes.c_void_p(self._library.seccomp_init(_ERRNO | errno.ENOSYS))
-        for name in _ALLOWED.split():
-            self._add(_ALLOW, name, ())
-        for name, conditions in _CONDITIONAL:
-            self._add(_ALLOW, name, conditions)
-        # GlusterFS's client runs its mount helper only after this error.
-        self._add(_ERRNO | errno.EPERM, "mount", ())
-
-    def load(self) -> None:
-        """Apply the filter to this process and its descendants, and set no_new_privs."""
-        _check(self._library.seccomp_load(self._context))
-
-    def _add(self, action: int, name: str, conditions: tuple[tuple[int, int, int], ...]) -> None:
-        number = self._library.seccomp_syscall_resolve_name(name.encode())
-        if number < 0:
-            return
-        comparisons = (_Comparison * len(conditions))(
-            *(
-                _Comparison(argument, _MASKED_EQUAL, mask, value)
-                for argument, mask, value in conditions
-            )
-        )
-        add = self._library.seccomp_rule_add_array
-        _check(add(self._context, ctypes.c_uint32(action), number, len(conditions), comparisons))
-
-
-def _check(result: int) -> None:
-    if result < 0:
-        raise OSError(-result, f"seccomp: {os.strerror(-result)}")
+def create_filter() -> SyscallFilter:
+    """Return the filter, which is not loaded yet. Raises OSError on failure."""
+    syscalls = SyscallFilter()
+    syscalls.allow(_ALLOWED)
+    for request in _IOCTLS:
+        syscalls.allow("ioctl", (1, ALL_BITS, request))
+    for family in (socket.AF_UNIX, socket.AF_INET, socket.AF_INET6):
+        syscalls.allow("socket", (0, ALL_BITS, family))
+    syscalls.allow("socket", (0, ALL_BITS, socket.AF_NETLINK), (2, ALL_BITS, socket.NETLINK_ROUTE))
+    # GlusterFS's client runs its mount helper only after this error.
+    syscalls.skip("mount", errno.EPERM)
+    return syscalls

@@ -69,7 +69,8 @@ def test_sandboxed_process_can_access_only_what_is_granted(
 
 def test_other_processes_of_same_user_are_inaccessible_before_linux_6_12() -> None:
     without_scopes = (
-        f"import {Sandbox.__module__} as sandbox; sandbox._ABI_WITH_SCOPES = 1000; sandbox.main()"
+        f"import {Sandbox.__module__} as sandbox; sandbox.kernel.ABI_WITH_SCOPES = 1000; "
+        "sandbox.main()"
     )
     settings = json.dumps(Sandbox({}, {}, {}, CLIENT_UID, sees_processes=True))
     probe = 'for path in status root/etc/passwd; do test -e "/proc/$0/$path" && echo $path; done'

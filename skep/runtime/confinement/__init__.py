@@ -1,0 +1,1 @@
+"""Confines the external tools that process untrusted data, such as restic, rsync and tar."""
