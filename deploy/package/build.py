@@ -62,7 +62,7 @@ Maintainer: The Skep developers
 Installed-Size: {size_kib}
 Section: admin
 Priority: optional
-Depends: python3 (>= {oldest}), python3 (<< {after}), libnftables1, passwd
+Depends: python3 (>= {oldest}), python3 (<< {after}), libnftables1, libseccomp2, passwd
 Recommends: restic (>= 0.14), rsync, openssh-client
 Suggests: docker.io | podman, wireguard-go
 Description: container orchestrator inspired by Docker Swarm

@@ -9,6 +9,8 @@ ROUTER_UID = 65520
 DNS_UID = 65521
 RELAY_UID = 65522
 PROBE_UID = 65523
+# `skep.runtime.confinement.grant`, which cannot import this module, has the same value.
+TOOL_UID = 65524
 FETCH_UID = 65533
 
-SYSTEM_UIDS = frozenset((ROUTER_UID, DNS_UID, RELAY_UID, PROBE_UID, FETCH_UID))
+SYSTEM_UIDS = frozenset((ROUTER_UID, DNS_UID, RELAY_UID, PROBE_UID, TOOL_UID, FETCH_UID))

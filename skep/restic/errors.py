@@ -10,6 +10,7 @@ class Failure(enum.Enum):
     """The cause of a failed restic command."""
 
     NOT_INSTALLED = "not-installed"
+    """A tool is missing, or the kernel feature that confines it."""
     MISSING = "missing"
     """The repository does not exist."""
     LOCKED = "locked"

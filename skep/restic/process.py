@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import time
 from collections import deque
@@ -15,8 +14,9 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from skep.restic.backend import SYSTEM_PATH, Backend
+from skep.restic.backend import Backend
 from skep.restic.errors import Failure, ResticError, classify
+from skep.runtime.confinement.grant import EXIT_UNSUPPORTED, UNSUPPORTED, confine
 
 READ_BYTES = 256 * 1024
 # Enough for a listing of 10,000 snapshots.
@@ -28,6 +28,8 @@ PROGRESS_BYTES = 64 * 1024
 # The time that an interrupted restic gets to remove its lock.
 INTERRUPT_GRACE_S = 3.0
 _CHECKS_PER_STALL = 10
+# A repository can make restic report errors endlessly. Pausing leaves the daemon time for its work.
+_LINES_PER_PAUSE, _PAUSE_S = 100, 0.01
 _EXIT_INCOMPLETE = 3
 _RETRY = re.compile(r"(\w+\(.*?\)) (returned error, retrying|operation successful)")
 _UNREADABLE = ("error: ", "can not obtain extended attribute")
@@ -93,6 +95,8 @@ class ResticProcess:
         await asyncio.shield(self._errors)
         if self._abort_error is not None:
             raise self._abort_error
+        if code == EXIT_UNSUPPORTED:
+            raise ResticError(Failure.NOT_INSTALLED, f"{os.uname().nodename}: {UNSUPPORTED}")
         if self._unreadable and code in (0, _EXIT_INCOMPLETE):
             raise ResticError(Failure.INCOMPLETE, self._unreadable)
         # Unlike later versions, 0.14 counts files that are deleted during a backup as unreadable.
@@ -115,11 +119,11 @@ class ResticProcess:
     async def close(self) -> None:
         """Stop the process. Its stdin stays open until then, so it cannot save partial input."""
         try:
-            self._signal(signal.SIGINT)
+            self._interrupt()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._drain(), INTERRUPT_GRACE_S)
         finally:
-            self._signal(signal.SIGKILL)
+            self._kill()
             self._watchdog.cancel()
         # A process that is blocked on a file server may not exit even now.
         with contextlib.suppress(TimeoutError):
@@ -144,18 +148,29 @@ class ResticProcess:
         finally:
             self._is_waiting_for_caller = False
 
-    def _signal(self, number: int) -> None:
+    def _interrupt(self) -> None:
         if self._child.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self._child.pid, number)
+                os.kill(self._child.pid, signal.SIGINT)
+
+    def _kill(self) -> None:
+        """Kill restic and its descendants, such as ssh, which cannot leave its process group."""
+        pid = self._child.pid
+        is_pid_reused = self._child.returncode is not None and os.path.exists(f"/proc/{pid}")
+        if not is_pid_reused:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(pid, signal.SIGKILL)
 
     def _abort(self, error: ResticError) -> None:
         self._abort_error = self._abort_error or error
-        self._signal(signal.SIGKILL)
+        self._kill()
 
     async def _read_errors(self) -> None:
         assert self._child.stderr is not None
+        count = 0
         while not self._child.stderr.at_eof():
+            if (count := count + 1) % _LINES_PER_PAUSE == 0:
+                await asyncio.sleep(_PAUSE_S)
             try:
                 line = self._sanitize(await self._child.stderr.readline())
             except ValueError:
@@ -221,14 +236,13 @@ class ResticProcess:
 async def start_process(
     argv: Sequence[str], backend: Backend, limits: Limits, *, directory: str, discard: bool
 ) -> AsyncIterator[ResticProcess]:
-    """Run a command in `directory` until the context exits or this process dies.
+    """Run a command in `directory`, with the backend's grant, until the context exits.
 
     With `discard`, its output is dropped. Raises OSError if it cannot be started.
     """
-    if setpriv := shutil.which("setpriv", path=SYSTEM_PATH):
-        argv = (setpriv, "--pdeathsig", "KILL", "--", *argv)
     child = await asyncio.create_subprocess_exec(
-        *argv,
+        *confine(backend.grant, *argv),
+        pass_fds=backend.grant.files,
         env=backend.environment,
         cwd=directory,
         stdin=asyncio.subprocess.PIPE,

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
+import shutil
 import tempfile
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 
@@ -17,6 +19,7 @@ from skep.domain.messages.backups import BackupResult, Repository
 from skep.restic.backend import find_executable, open_backend
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits, ResticProcess, start_process
+from skep.runtime.confinement.grant import SCRATCH, Grant, locate_volume
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
 
@@ -24,18 +27,18 @@ T = TypeVar("T")
 
 HOST = "skep"
 """The host name in every snapshot, whichever node saved it."""
-CONFINED_EXECUTABLE = "/restic"
-"""The path of restic in `Restic.root`."""
 # Keeps the command line far below the kernel's limit.
 FORGET_BATCH = 1000
 _SNAPSHOT_ID = re.compile(r"[0-9a-f]{64}")
+# Enough for 10,000 snapshots. Decoding needs far more memory for a short value than its text does.
+_JSON_VALUES_LIMIT = 500_000
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot, which may be incomplete. Its writer chose every field except the ID."""
 
-    id: str
-    time: datetime
+    id: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    time: Annotated[datetime, msgspec.Meta(tz=True)]
     paths: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
 
@@ -46,12 +49,27 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Statistics(msgspec.Struct):
-    total_size: int = 0
+    total_size: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
+
+
+class Volume(NamedTuple):
+    """The directory that a command saves or restores. No other command can access any."""
+
+    directory: str
+    has_privileged_xattrs: bool = False
+    """See `Grant.privileged_xattrs`."""
+
+
+class _Scratch(NamedTuple):
+    """The private directory of one or more commands, which is "" if it could not be created."""
+
+    path: str
+    has_cache: bool
 
 
 @dataclass(frozen=True)
 class Restic:
-    """Runs commands on one repository.
+    """Runs commands on one repository, each confined to what it needs.
 
     Every method raises ResticError on failure, and stops restic if it is canceled. No cache
     outlives a command. Reads take no lock, so they also work on a full or read-only destination.
@@ -59,8 +77,6 @@ class Restic:
 
     repository: Repository
     limits: Limits = field(default_factory=Limits)
-    root: str = ""
-    """A directory to confine restic to. It must have CONFINED_EXECUTABLE, and /tmp in memory."""
 
     async def init(self) -> bool:
         """Create the repository unless it exists. Return whether it was created."""
@@ -107,7 +123,7 @@ class Restic:
             f"--stdin-filename={filename}",
             *(f"--tag={tag}" for tag in tags),
         )
-        with self._temporary_cache() as cache:
+        with _open_scratch() as cache:
             async with self._start("backup", *arguments, cache=cache) as process:
                 if not (size_bytes := await process.feed(chunks)):
                     raise ResticError(Failure.INCOMPLETE, "the dump is empty")
@@ -117,7 +133,7 @@ class Restic:
 
     async def save_directory(
         self,
-        path: Path,
+        volume: Volume,
         *,
         parent: str = "",
         tags: Collection[str] = (),
@@ -128,29 +144,37 @@ class Restic:
         Files that are deleted during the backup are omitted. Any other read error is a failure.
 
         Args:
-            path: The directory. If `root` is set, it must be directly below the root.
+            volume: The directory.
             parent: A snapshot from which to copy the files that have unchanged metadata. By
                 default, every file is read.
             tags: Tags for the snapshot.
-            exclude: restic's patterns for the absolute paths to omit.
+            exclude: restic's patterns for the absolute paths to omit; see `locate_volume`.
         """
         arguments = (
             *("backup", "--host", HOST, f"--parent={_check_id(parent)}" if parent else "--force"),
             *(f"--tag={tag}" for tag in sorted(tags)),
             *(f"--exclude={pattern}" for pattern in exclude),
-            *("--", path.name),
+            *("--", f"../{os.path.basename(locate_volume(volume.directory))}"),
         )
+        grant = Grant(reads_volume=True, privileged_xattrs=volume.has_privileged_xattrs)
         # With --json, version 0.14 omits the reason why a file was unreadable.
-        with self._temporary_cache() as cache:
-            async with self._start(*arguments, cache=cache, directory=str(path.parent)) as process:
+        with _open_scratch() as cache:
+            access = (volume.directory, grant)
+            async with self._start(*arguments, cache=cache, access=access) as process:
                 output = await process.finish()
             return await self._find_saved_id(output, cache)
 
-    async def restore(self, snapshot_id: str, target: str, *, sparse: bool = False) -> None:
+    async def restore(self, snapshot_id: str, volume: Volume, *, sparse: bool = False) -> None:
         """Extract a snapshot into an empty directory. `sparse` requires version 0.15."""
-        options = ("--no-lock", "--target", target, *(("--sparse",) if sparse else ()))
-        with self._temporary_cache() as cache:
-            await self._run("restore", *options, _check_id(snapshot_id), cache=cache)
+        arguments = (
+            *("restore", "--no-lock", "--target", locate_volume(volume.directory)),
+            *(*(("--sparse",) if sparse else ()), _check_id(snapshot_id)),
+        )
+        grant = Grant(writes_volume=True, privileged_xattrs=volume.has_privileged_xattrs)
+        with _open_scratch() as cache:
+            access = (volume.directory, grant)
+            async with self._start(*arguments, cache=cache, access=access) as process:
+                await process.finish()
 
     @contextlib.asynccontextmanager
     async def dump(self, snapshot_id: str, filename: str) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -163,7 +187,7 @@ class Restic:
         """Download and authenticate all data of a snapshot, and return its size in bytes."""
         selection = ("--no-lock", _check_id(snapshot_id))
         # The cache starts empty, and saves one request per directory.
-        with self._temporary_cache() as cache:
+        with _open_scratch() as cache:
             try:
                 await self._run("dump", *selection, "/", cache=cache, discard=True)
             except ResticError as error:
@@ -177,7 +201,7 @@ class Restic:
 
     async def check(self) -> None:
         """Download and authenticate the whole repository. Nothing may be writing to it."""
-        with self._temporary_cache() as cache:
+        with _open_scratch() as cache:
             await self._run("check", "--no-lock", "--read-data", cache=cache, discard=True)
 
     async def forget(self, snapshot_ids: Collection[str]) -> None:
@@ -193,7 +217,7 @@ class Restic:
         # `forget` can exit with 0 although the server has rejected the deletion.
         if forgotten and {snapshot.id for snapshot in await self.snapshots()} & set(forgotten):
             raise ResticError(Failure.DENIED, "the destination did not delete expired snapshots")
-        with self._temporary_cache() as cache:
+        with _open_scratch() as cache:
             # `prune` keeps one copy of a duplicate blob without reading it, and any writer can add
             # a copy. Duplicates are rare, so reading the whole repository is affordable.
             plan = await self._run("prune", "--dry-run", "--verbose", cache=cache)
@@ -210,9 +234,9 @@ class Restic:
 
     async def version(self) -> tuple[int, ...]:
         """Return restic's major and minor version."""
-        return tuple(map(int, re.findall(r"\d+", await self._run("version"))[:2]))
+        return tuple(map(int, re.findall(r"\d{1,4}", await self._run("version"))[:2]))
 
-    async def _find_saved_id(self, output: str, cache: str) -> str:
+    async def _find_saved_id(self, output: str, cache: _Scratch) -> str:
         """Return the full ID of a new snapshot, of which restic prints only a prefix."""
         if saved := re.search(r"^snapshot ([0-9a-f]{8,64}) saved$", output, re.MULTILINE):
             # The cache avoids a second command, which would have to derive the key again.
@@ -222,44 +246,54 @@ class Restic:
                 return _check_id(matches[0])
         raise ResticError(Failure.INCOMPLETE, "restic did not report a new snapshot")
 
-    @contextlib.contextmanager
-    def _temporary_cache(self) -> Iterator[str]:
-        """Yield an empty directory, or "" if there is no space for it."""
-        parent = f"{self.root}/tmp" if self.root else None
-        with contextlib.ExitStack() as stack:
-            cache = ""
-            with contextlib.suppress(OSError):
-                if not self.root:
-                    SpaceGuard(tempfile.gettempdir()).check()
-                cache = stack.enter_context(
-                    tempfile.TemporaryDirectory("", "skep-restic-", parent, True)
-                )
-            yield cache
-
-    async def _run(self, *arguments: str, cache: str = "", discard: bool = False) -> str:
+    async def _run(
+        self, *arguments: str, cache: _Scratch | None = None, discard: bool = False
+    ) -> str:
         async with self._start(*arguments, cache=cache, discard=discard) as process:
             return await process.finish()
 
     @contextlib.asynccontextmanager
     async def _start(
-        self, *arguments: str, cache: str = "", directory: str = "/", discard: bool = False
+        self,
+        *arguments: str,
+        cache: _Scratch | None = None,
+        access: tuple[str, Grant] = ("/", Grant()),
+        discard: bool = False,
     ) -> AsyncIterator[ResticProcess]:
-        command: Sequence[str] = ("chroot", self.root, CONFINED_EXECUTABLE)
-        if not self.root:
-            command = (find_executable("restic", "restic"),)
-        cache_option = f"--cache-dir={cache.removeprefix(self.root)}" if cache else "--no-cache"
+        executable, (directory, grant) = find_executable("restic", "restic"), access
         async with contextlib.AsyncExitStack() as stack:
-            if cache and not self.root:
-                await stack.enter_async_context(_limit_cache(cache))
+            scratch = cache or stack.enter_context(_open_scratch(has_cache=False))
+            if scratch.has_cache:
+                await stack.enter_async_context(_limit_cache(scratch.path))
+            cache_option = f"--cache-dir={SCRATCH}/cache" if scratch.has_cache else "--no-cache"
             try:
-                backend = stack.enter_context(open_backend(self.repository, self.root))
-                argv = (*command, cache_option, *backend.arguments, *arguments)
+                grant = grant._replace(scratch=scratch.path)
+                backend = stack.enter_context(open_backend(self.repository, grant))
+                argv = (executable, cache_option, *backend.arguments, *arguments)
                 process = await stack.enter_async_context(
                     start_process(argv, backend, self.limits, directory=directory, discard=discard)
                 )
             except (OSError, ValueError) as error:
                 raise ResticError(Failure.OTHER, f"cannot start it: {error}") from None
             yield process
+
+
+@contextlib.contextmanager
+def _open_scratch(*, has_cache: bool = True) -> Iterator[_Scratch]:
+    """Yield an empty directory. A full disk leaves restic without a cache, or without either."""
+    path = ""
+    try:
+        with contextlib.suppress(OSError):
+            path = tempfile.mkdtemp(prefix="skep-restic-")
+        try:
+            has_cache = has_cache and bool(path) and SpaceGuard(path).fits()
+        except OSError:
+            has_cache = False
+        yield _Scratch(path, has_cache)
+    finally:
+        # Unlike TemporaryDirectory, this never changes the mode of a symbolic link's target.
+        with contextlib.suppress(RecursionError):
+            shutil.rmtree(path, ignore_errors=True)
 
 
 @contextlib.asynccontextmanager
@@ -271,8 +305,9 @@ async def _limit_cache(cache: str) -> AsyncIterator[None]:
         raise ResticError(Failure.OTHER, f"its cache does not fit: {error}") from None
 
 
-def _list_cached(cache: str) -> list[str]:
-    return [path.name for path in Path(cache).glob("*/snapshots/*/*")] if cache else []
+def _list_cached(cache: _Scratch) -> list[str]:
+    paths = Path(cache.path).glob("cache/*/snapshots/*/*") if cache.has_cache else ()
+    return [path.name for path in paths]
 
 
 def _check_id(snapshot_id: str) -> str:
@@ -282,7 +317,9 @@ def _check_id(snapshot_id: str) -> str:
 
 
 def _decode(output: str, schema: type[T]) -> T:
+    if output.count(",") > _JSON_VALUES_LIMIT:
+        raise ResticError(Failure.OTHER, "its output is too large")
     try:
         return msgspec.json.decode(output.strip().rpartition("\n")[2], type=schema)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise ResticError(Failure.OTHER, f"unexpected output: {error}") from None

@@ -19,7 +19,7 @@ from skep.domain.messages.backups import Repository
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits
-from skep.restic.runner import Restic
+from skep.restic.runner import Restic, Volume
 from tests.backups.node import PASSWORD, mounted, s3_repository, sftp_repository, stream
 from tests.backups.node import repository as repository
 from tests.backups.node import version as version
@@ -120,7 +120,7 @@ def test_damaged_packs_are_reported(repository: Repository, s3: S3Server, tmp_pa
     restic = Restic(repository, limits=IMPATIENT)
     (tmp_path / "a/b").mkdir(parents=True)
     (tmp_path / "a/b/file").write_bytes(DATA)
-    snapshot_id = asyncio.run(restic.save_directory(tmp_path))
+    snapshot_id = asyncio.run(restic.save_directory(Volume(str(tmp_path))))
     packs = list(s3.directory.glob("*/data/*/*"))
     assert len(packs) >= 2
     # In the pack of trees, the first blob is the innermost directory.

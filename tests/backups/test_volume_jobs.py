@@ -272,9 +272,11 @@ def test_restic_is_sandboxed_without_its_key_and_stops_with_the_job(tmp_path: Pa
         saving = asyncio.create_task(job)
         await asyncio.to_thread(eventually, lambda: list(tmp_path.rglob("locks/*")), 120.0)
         root = find_restic(operation_id)[0] / "root"
-        assert not any((root / path).exists() for path in ("proc", "var", "run", "etc/shadow"))
+        assert not any((root / path).exists() for path in ("proc", "var", "etc/shadow"))
+        assert sorted(os.listdir(root / "run")) == ["skep-files", "skep-scratch"]
+        assert (root / "run/skep-scratch/cache").is_dir()
         assert not any(os.access(root / path, os.W_OK) for path in (".", "data", "usr"))
-        shared_files = "".join(path.read_text() for path in root.glob("tmp/*/file"))
+        shared_files = "".join(path.read_text() for path in root.glob("run/skep-files/*"))
         assert "ssh-ed25519" in shared_files
         assert "PRIVATE" not in shared_files
         saving.cancel()

@@ -30,7 +30,8 @@ EMBEDDED_SCRIPTS = {
     "installation": setup.INSTALL,
     "read agent config": setup.READ_AGENT_CONFIG,
     "joining": _join_script(),
-    "move": transfers._PROLOGUE + transfers._RECEIVE.format(checksum=""),
+    "move prologue": transfers._PROLOGUE,
+    "move": transfers._RECEIVE.format(checksum=""),
     "guard": watchdog._SCRIPT,
     **{f"volume {action.value}": text for action, text in volumes._SCRIPTS.items()},
 }

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from skep.domain.messages.execution import VolumeAction, VolumeJob
 from skep.errors import Retryable
+from skep.runtime.confinement.grant import DATA, SOURCE, Grant, confine
 from skep.runtime.env import Env
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
@@ -23,7 +24,7 @@ from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.programs import Program
 from skep.worker.storage.core.driver import MountSource
-from skep.worker.storage.core.entering import CONFINE_SCRIPT, enter_command
+from skep.worker.storage.core.entering import enter_command
 
 CHECK_DEADLINE_S = 120.0
 COPY_DEADLINE_S = 900.0
@@ -53,19 +54,19 @@ flock -w 60 9 2>&1 || true
 rm -rf "$staging"
 trap 'rm -rf "$staging"' EXIT
 if is_empty; then
-  cp -a /source "$staging" && find "$staging" -type f,d -exec sync {{}} + || fail_if_empty
+  cp -a {SOURCE} "$staging" && find "$staging" -type f,d -exec sync {{}} + || fail_if_empty
 fi
 if is_empty; then
-  chown --reference=/source .
-  chmod --reference=/source .
+  chown --reference={SOURCE} .
+  chmod --reference={SOURCE} .
   mv -T "$staging" "$ready" || fail_if_empty
 fi
 if [ -d "$ready" ]; then
   # Change into it only once, because another writer may replace it with a symlink. Entries that
   # another writer has already created are not overwritten.
   (
-    cd -P "$ready" && [ "$(pwd -P)" = "/mnt/$ready" ] &&
-      find . -mindepth 1 -maxdepth 1 -exec mv -n -t /mnt {{}} +
+    cd -P "$ready" && [ "$(pwd -P)" = "{DATA}/$ready" ] &&
+      find . -mindepth 1 -maxdepth 1 -exec mv -n -t {DATA} {{}} +
   ) || true
   find "$ready" -mindepth 1 -maxdepth 1 -printf '%f\\0' | xargs -0r stat --printf= --
 fi
@@ -95,12 +96,9 @@ class ConfinedFiller:
 
     async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
         copy_script = f"staging={self._staging}{_COPY_SCRIPT}"
-        args = (
-            _mount_script(subpath) + CONFINE_SCRIPT,
-            copy_script,
-            *_arguments(volume),
-            directory,
-        )
+        tool = confine(Grant(writes_volume=True, source="/proc/self/fd/8"), "sh", "-c", copy_script)
+        script = _mount_script(subpath) + 'shift 4\nexec "$@"'
+        args = (script, "sh", *_arguments(volume), directory, *tool)
         if "bind" in volume.options.split(","):
             # The task cannot start without these files, so they may use more of the disk.
             guard = SpaceGuard(volume.device, Pressure.CRITICAL)

@@ -1,8 +1,7 @@
 """Copies a volume from another node with rsync, for a move.
 
 The agents relay rsync's protocol over a peer stream. Each side builds its own command line, and
-runs it without a network in a root directory that contains only the volume and the node's binaries.
-On the source, the volume is read-only.
+confines it to the volume, without a network. On the source, the volume is read-only.
 """
 
 from __future__ import annotations
@@ -30,6 +29,7 @@ from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import LOCAL
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.rpc.peers import CHUNK_BYTES, PeerStreams, relay
+from skep.runtime.confinement.grant import Grant, confine
 from skep.runtime.env import Env, Stream
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
@@ -43,7 +43,6 @@ from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import VolumeSpec
-from skep.worker.storage.core.entering import CONFINE_SCRIPT
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
@@ -63,29 +62,33 @@ _OPTIONS = "--archive --hard-links --acls --xattrs --sparse --inplace --numeric-
 _SEND = f"exec rsync --server --sender -e.iLsfxCIv {_OPTIONS} {{checksum}} . ./"
 # The lock waits for a process that a killed agent has left behind. rsync never separates files that
 # are linked only on the receiver, so the links of the previous pass are removed first. The "remote
-# shell" connects rsync to the script's stdin and stdout.
+# shell" connects rsync to the script's stdin and stdout. The command substitution waits until its
+# output has been passed on, because no process outlives the script.
 _RECEIVE = f"""
 exec 3<&0 4>&1 1>&2 9<.
 flock -w 60 9 || {{{{ echo "an earlier copy is still running"; exit 2; }}}}
 find . -path ./.skep-restore -prune -o ! -type d -links +1 -exec rm -f {{{{}}}} + || exit 2
-rsync {_OPTIONS} {{checksum}} --delete --modify-window=-1 --info=progress2 --no-human-readable \
-  --exclude=/.skep-restore \
-  --blocking-io --rsh="sh -c 'setsid -f cat >&4; exec cat <&3 4>&-'" source:./ ./
-code=$?
+code=$(
+  exec 5>&1 1>&2
+  rsync {_OPTIONS} {{checksum}} --delete --modify-window=-1 --info=progress2 --no-human-readable \
+    --exclude=/.skep-restore \
+    --blocking-io --rsh="sh -c 'setsid -f cat >&4; exec cat <&3 4>&- 5>&-'" source:./ ./
+  echo $? >&5
+)
 sync -f . || exit 2
-exit $code
+exit "$code"
 """
 # rsync does not notice a closed connection while it computes a checksum. The loop therefore kills
 # the script once the agent no longer reads its stderr.
 _PROLOGUE = """
 (trap '' PIPE; while sleep 1 && echo >&2; do :; done; kill -9 0) >/dev/null &
 set -e
-export PATH
-cd -- "$1"
+cd -- "$0"
+exec "$@"
 """
-_READ_ONLY_SCRIPT = CONFINE_SCRIPT.replace(
-    "exec chroot", "mount -o remount,bind,ro,nodev,nosuid /mnt/mnt\nexec chroot"
-)
+# Neither side knows in advance whether the volume has `trusted.*` attributes.
+_SEND_GRANT = Grant(reads_volume=True, privileged_xattrs=True)
+_RECEIVE_GRANT = Grant(writes_volume=True, privileged_xattrs=True)
 # du fails if a file vanishes, but still prints the total.
 _MEASURE = "du --summarize --block-size=1 --exclude=./.skep-restore ."
 
@@ -185,7 +188,7 @@ class VolumeTransfers:
         assert transfer.link is not None
         script = _SEND.format(checksum="--checksum" if transfer.is_final else "")
         connected, disconnected = asyncio.Event(), asyncio.Event()
-        async with self._spawn(await self._locate(job), script) as process:
+        async with self._spawn(await self._locate(job), script, _SEND_GRANT) as process:
 
             async def serve(stream: Stream) -> None:
                 if not connected.is_set():
@@ -207,7 +210,9 @@ class VolumeTransfers:
         async with contextlib.AsyncExitStack() as stack:
             stream = await self._peers.connect(transfer.link)
             stack.push_async_callback(stream.close)
-            process = await stack.enter_async_context(self._spawn(directory, script, writable=True))
+            process = await stack.enter_async_context(
+                self._spawn(directory, script, _RECEIVE_GRANT)
+            )
             relaying = self._env.spawn("transfer/relay", process.relay(stream))
             stack.callback(relaying.cancel)
             # The source can send more than it has announced.
@@ -218,7 +223,7 @@ class VolumeTransfers:
             await relaying
 
     async def _read_size(self, directory: str) -> int:
-        async with self._spawn(directory, _MEASURE) as process:
+        async with self._spawn(directory, _MEASURE, Grant(reads_volume=True)) as process:
             if match := re.match(rb"\d+", await process.stdout.read()):
                 return int(match[0])
             await process.check_result(is_final=True)
@@ -246,20 +251,9 @@ class VolumeTransfers:
         return directory
 
     @contextlib.asynccontextmanager
-    async def _spawn(
-        self, directory: str, script: str, *, writable: bool = False
-    ) -> AsyncIterator[_Process]:
+    async def _spawn(self, directory: str, script: str, grant: Grant) -> AsyncIterator[_Process]:
         """Run a script that is confined to a directory, and kill it on exit."""
-        confine = CONFINE_SCRIPT if writable else _READ_ONLY_SCRIPT
-        unshare = ("unshare", "--mount", "--net", "--ipc", "--propagation", "private", "--")
-        argv = (
-            *unshare,
-            "sh",
-            "-c",
-            _PROLOGUE + confine,
-            script,
-            directory,
-        )
+        argv = ("sh", "-c", _PROLOGUE, directory, *confine(grant, "sh", "-c", script))
 
         async def launch() -> _Process:
             streams = Streams()

@@ -26,8 +26,9 @@ from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
+from skep.runtime.confinement.grant import Grant, confine
 from skep.runtime.env import Env
-from skep.worker.core.archives import CREATE_COMMAND
+from skep.worker.core.archives import CREATE_COMMAND, CREATE_GRANT
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.host import can_mount
@@ -45,7 +46,7 @@ from skep.worker.storage.adapters.directories import (
 )
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import MountSource, VolumeSpec
-from skep.worker.storage.core.entering import CONFINE_SCRIPT, enter_command, path_below
+from skep.worker.storage.core.entering import enter_command, path_below
 
 if TYPE_CHECKING:
     from skep.rpc.peers import PeerStreams
@@ -64,6 +65,7 @@ _SCRIPTS = {
     VolumeAction.EXPORT: f"exec {CREATE_COMMAND}",
     VolumeAction.MEASURE: 'size=$(du -sB1 --exclude=./.skep-restore .) && echo "${size%%[!0-9]*}"',
 }
+_GRANTS = {VolumeAction.EXPORT: CREATE_GRANT, VolumeAction.MEASURE: Grant(reads_volume=True)}
 # A volume that needs mounting is mounted in a namespace that disappears with the script.
 _MOUNT_SCRIPT = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
 _CHDIR_SCRIPT = 'set -e\ncd -- "$3"\n'
@@ -117,9 +119,8 @@ class VolumeOperations:
         chdir_script, shared = _CHDIR_SCRIPT, self._storage.places.shared
         if relative := path_below(shared, source.device):
             chdir_script = f"set -e\n{enter_command(shared, relative)} || exit 2\n"
-        script = f'{chdir_script}exec sh -c "$0"'
-        if can_mount():
-            script = f"{chdir_script if source.type == 'none' else _MOUNT_SCRIPT}{CONFINE_SCRIPT}"
+        script = chdir_script if source.type == "none" else _MOUNT_SCRIPT
+        if source.type != "none" and can_mount():
             args = ("unshare", "--mount", "--propagation", "private", "--", *args)
         elif source.type != "none":
             # Without mounting, the device path does not refer to the volume's data and could be any
@@ -129,7 +130,8 @@ class VolumeOperations:
                 "agent cannot do; use a node whose agent runs as root"
             )
         names = (source.type, source.options, source.device)
-        program = Program(argv=(*args, script, _SCRIPTS[job.action], *names))
+        tool = confine(_GRANTS[job.action], "sh", "-c", _SCRIPTS[job.action])
+        program = Program(argv=(*args, f'{script}shift 3\nexec "$@"', "sh", *names, *tool))
         startup = start_volume_process(self._env, self._work, self._launcher, job, program)
         return await self._work.start_execution(f"volumes/{job.name}", startup)
 

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from skep.runtime.confinement.grant import Grant
+
 BACKUP_COMMENT = "skep-backup-with-trailer"
 _TAR = "tar --numeric-owner --xattrs --acls"
 CREATE_COMMAND = (
@@ -20,7 +22,10 @@ CREATE_COMMAND = (
     f"--pax-option=globexthdr.name=pax_global_header,comment={BACKUP_COMMENT} . --no-recursion ."
 )
 """Archives the current directory, without the workspace that a mount point contains."""
+CREATE_GRANT = Grant(reads_volume=True, privileged_xattrs=True)
 EXTRACT_COMMAND = f"{_TAR} --extract --ignore-zeros --file=-"
+# Of the extended attributes, tar extracts only `user.*`.
+EXTRACT_GRANT = Grant(writes_volume=True)
 
 BLOCK_BYTES = 512
 MARKER_BYTES = 2 * BLOCK_BYTES

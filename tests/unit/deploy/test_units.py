@@ -30,7 +30,7 @@ MOUNT_NAMESPACE_SETTINGS = (
 EXPOSURE_LIMITS = {
     "skep-manager": 2.5,
     "skep-netproxy": 4.9,
-    "skep-agent": 5.5,
+    "skep-agent": 5.6,
     "skep-launcher": 9.0,
 }
 

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from collections.abc import Callable, Coroutine
+from typing import Any
+from unittest import mock
 
 import pytest
 
 from skep.restic.backend import SYSTEM_PATH, Backend
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits, start_process
+from skep.restic.runner import Restic
+from skep.runtime.confinement.grant import EXIT_UNSUPPORTED
 
 pytestmark = pytest.mark.process
 VANISHED = "error: lstat data/a: no such file or directory\n"
@@ -35,6 +41,7 @@ def run(stderr: str, ending: str) -> ResticError | None:
         (VANISHED, "exit 3", None),
         (VANISHED, "exit 1", Failure.OTHER),
         ("", "exit 3", Failure.OTHER),
+        ("", f"exit {EXIT_UNSUPPORTED}", Failure.NOT_INSTALLED),
         ("error: read data/b: input/output error\n" + VANISHED * 99, "exit 3", Failure.INCOMPLETE),
         ("can not obtain extended attribute user.a for /data/b:", "exit 0", Failure.INCOMPLETE),
         (CONFIG + "The specified key does not exist.", "exit 1", Failure.MISSING),
@@ -42,7 +49,7 @@ def run(stderr: str, ending: str) -> ResticError | None:
         ("dial tcp: connection refused\nrepository contains errors", "exit 1", Failure.UNREACHABLE),
         ("Save(<data/1>) returned error, retrying after 1s: (507)", "exec sleep 999", Failure.FULL),
     ],
-    ids=range(9),
+    ids=range(10),
 )
 def test_outcome(stderr: str, ending: str, failure: Failure | None) -> None:
     error = run(stderr, ending)
@@ -54,3 +61,26 @@ def test_messages_are_redacted_and_bounded() -> None:
     assert message.startswith("restic failed: ?[redacted]")
     assert "hunter" not in message
     assert len(message) < 500
+
+
+@pytest.mark.parametrize(
+    ("output", "call"),
+    [
+        ("[" + "0," * 600_000 + "0]", lambda restic: restic.snapshots()),
+        ('{"total_size": -1}', lambda restic: restic.read_back("0" * 64)),
+        (f'{{"total_size": {2**63}}}', lambda restic: restic.read_back("0" * 64)),
+    ],
+    ids=range(3),
+)
+def test_output_is_validated(
+    output: str, call: Callable[[Restic], Coroutine[Any, Any, Any]]
+) -> None:
+    with mock.patch.object(Restic, "_run", return_value=output), pytest.raises(ResticError):
+        asyncio.run(call(Restic(mock.Mock())))
+
+
+def test_malformed_snapshots_do_not_hide_the_others() -> None:
+    valid = {"id": "0" * 64, "time": "2026-01-01T00:00:00Z"}
+    rows = [{**valid, "id": "../a"}, {**valid, "time": "0001-01-01T00:00:00"}, valid]
+    with mock.patch.object(Restic, "_run", return_value=json.dumps(rows)):
+        assert [row.id for row in asyncio.run(Restic(mock.Mock()).snapshots())] == [valid["id"]]

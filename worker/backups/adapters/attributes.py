@@ -26,6 +26,7 @@ ALLOCATED, ENTRIES = "allocated=", "entries="
 _OWNERS = "multiple-owners"
 _READ_ONLY_XATTRS = "read-only-xattrs"
 _LARGE_XATTRS = "large-xattrs"
+_TRUSTED_XATTRS, _SECURITY_XATTRS, _LABELS = "trusted-xattrs", "security-xattrs", "selinux-labels"
 # Smaller holes are not worth a second pass.
 _HOLE_BYTES = 1 << 20
 # ext4 stores a file's attributes in one block.
@@ -34,8 +35,8 @@ _BLOCK_BYTES = 4096
 _IGNORED_XATTRS = ("security.selinux", "system.nfs4_acl")
 _TAGS_BY_PREFIX = {
     "user.": "user-xattrs",
-    "trusted.": "trusted-xattrs",
-    "security.": "security-xattrs",
+    "trusted.": _TRUSTED_XATTRS,
+    "security.": _SECURITY_XATTRS,
     "security.capability": "capabilities",
     "system.posix_acl_": "acls",
 }
@@ -45,8 +46,8 @@ _NO_CAPABILITIES = struct.pack("<I16x", 0x02000000)
 # For each tag, a description and an attribute that the file system must accept.
 _PROBES = {
     "user-xattrs": ("extended attributes", "user.skep", b"1"),
-    "trusted-xattrs": ("trusted extended attributes", "trusted.skep", b"1"),
-    "security-xattrs": ("security attributes", "security.skep", b"1"),
+    _TRUSTED_XATTRS: ("trusted extended attributes", "trusted.skep", b"1"),
+    _SECURITY_XATTRS: ("security attributes", "security.skep", b"1"),
     "capabilities": ("capabilities", "security.capability", _NO_CAPABILITIES),
     "acls": ("ACLs", "system.posix_acl_access", _ACL),
     _LARGE_XATTRS: ("large extended attributes", "user.skep", bytes(_BLOCK_BYTES)),
@@ -76,6 +77,7 @@ def scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -
     """
     root = os.stat(directory)
     inventory = Inventory(tags=_find_xattr_tags(read_xattrs(directory), root))
+    inventory.tags |= _find_label_tag(directory, follow_symlinks=True)
     groups = {root.st_gid, *((os.getegid(), *os.getgroups()) if os.geteuid() else ())}
     for entry in walk_beneath(directory, is_excluded):
         status = entry.status
@@ -87,6 +89,8 @@ def scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -
             xattrs = read_xattrs(_path_of(entry))
             _check_entry(directory, entry, xattrs)
             inventory.tags |= _find_xattr_tags(xattrs, status)
+            if _LABELS not in inventory.tags:
+                inventory.tags |= _find_label_tag(_path_of(entry), follow_symlinks=False)
         if status.st_uid != root.st_uid or status.st_gid not in groups:
             inventory.tags.add(_OWNERS)
         if stat.S_ISREG(status.st_mode):
@@ -100,6 +104,21 @@ def scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -
         f"{ENTRIES}{inventory.entry_count}",
     }
     return inventory
+
+
+def needs_privileges(tags: Collection[str], *, to_set: bool) -> bool:
+    """Return whether reading, or setting, the attributes of a snapshot requires CAP_SYS_ADMIN."""
+    privileged = (_TRUSTED_XATTRS, *((_SECURITY_XATTRS, _LABELS) if to_set else ()))
+    return any(tag in tags for tag in privileged)
+
+
+def _find_label_tag(path: str, *, follow_symlinks: bool) -> set[str]:
+    """To a node without SELinux, a label is a security attribute like any other."""
+    try:
+        os.getxattr(path, "security.selinux", follow_symlinks=follow_symlinks)
+    except OSError:
+        return set()
+    return {_LABELS}
 
 
 def read_count(tags: Collection[str], prefix: str) -> int:

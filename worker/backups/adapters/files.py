@@ -18,8 +18,9 @@ from typing import NamedTuple
 from skep.domain.messages.backups import BackupResult
 from skep.errors import Rejected
 from skep.restic.errors import Failure, ResticError
-from skep.restic.runner import Restic
+from skep.restic.runner import Restic, Volume
 from skep.runtime.beneath import open_beneath
+from skep.runtime.confinement.grant import locate_volume
 from skep.runtime.space import SpaceGuard
 from skep.worker.backups.adapters import attributes, mounts, omissions
 from skep.worker.backups.adapters.protocol import HelperRequest
@@ -41,20 +42,21 @@ async def save(request: HelperRequest, workspace: Workspace) -> BackupResult:
     except FileNotFoundError:
         raise Rejected("it does not exist on this node") from None
     started_at_ns = time.time_ns() - _TIMESTAMP_ERROR_NS
-    path, period_ns = _prepare_change_detection(request, directory)
+    period_ns = _prepare_change_detection(request, directory)
     excluded = RESTORE_WORKSPACE if workspace.is_in_volume else ""
     omissions.reject_links(job, directory)
     inventory = attributes.scan(
         directory, lambda entry: entry == excluded or omissions.is_omitted(job, entry), period_ns
     )
     _check_not_empty(request, inventory.entry_count)
-    restic = _create_restic(request, directory, writable=False)
+    restic = _create_restic(request)
+    volume = Volume(directory, attributes.needs_privileges(inventory.tags, to_set=False))
 
     async def run(parent: str) -> str:
-        source = Path(mounts.DATA) if restic.root else path
+        source = Path(locate_volume(directory))
         tags = (job.operation_id, *inventory.tags)
         exclude = omissions.list_patterns(job, source) + [str(source / excluded)] * bool(excluded)
-        return await restic.save_directory(source, parent=parent, tags=tags, exclude=exclude)
+        return await restic.save_directory(volume, parent=parent, tags=tags, exclude=exclude)
 
     parent = job.snapshot_id if period_ns and not inventory.has_changes_in_period else ""
     try:
@@ -78,11 +80,12 @@ class Snapshot(NamedTuple):
     inodes: int
     is_sparse: bool
     can_skip_holes: bool
+    has_privileged_xattrs: bool
 
 
 async def inspect(request: HelperRequest, directory: str) -> Snapshot:
     """Prepare to extract the job's snapshot. Raises ResticError, Rejected or OSError on failure."""
-    restic = _create_restic(request, directory, writable=True)
+    restic = _create_restic(request)
     version, snapshots = await restic.version(), await restic.snapshots(request.job.snapshot_id)
     if not snapshots:
         # Unlike listing the snapshot, reading it fails with the cause.
@@ -95,13 +98,14 @@ async def inspect(request: HelperRequest, directory: str) -> Snapshot:
     if request.job.is_dump or (is_sparse and not can_skip_holes):
         size_bytes = max(size_bytes, request.job.size_bytes)
     inodes = attributes.read_count(tags, attributes.ENTRIES)
-    return Snapshot(restic, size_bytes, inodes, is_sparse, can_skip_holes)
+    is_privileged = attributes.needs_privileges(tags, to_set=True)
+    return Snapshot(restic, size_bytes, inodes, is_sparse, can_skip_holes, is_privileged)
 
 
 async def extract(request: HelperRequest, snapshot: Snapshot, guard: SpaceGuard) -> None:
     """Extract the job's snapshot into the guarded directory. Raises the errors of `inspect`."""
     job, restic, directory = request.job, snapshot.restic, guard.directory
-    target = mounts.DATA if restic.root else _resolve(directory)
+    target = Volume(directory, snapshot.has_privileged_xattrs)
 
     async def restore() -> None:
         async with guard.watch():
@@ -123,15 +127,10 @@ async def extract(request: HelperRequest, snapshot: Snapshot, guard: SpaceGuard)
             omissions.truncate_files(job, volume)
 
 
-def _create_restic(request: HelperRequest, directory: str, *, writable: bool) -> Restic:
+def _create_restic(request: HelperRequest) -> Restic:
     if request.job.repository is None:
         raise Rejected("a repository is required")
-    # The tasks of a rootless agent run as its user, so confinement would protect nothing.
-    if os.geteuid() != 0:
-        return Restic(request.job.repository)
-    root = f"{request.location.state_directory}/root"
-    mounts.build_root(root, directory, writable=writable)
-    return Restic(request.job.repository, root=root)
+    return Restic(request.job.repository)
 
 
 def _check_not_empty(request: HelperRequest, entry_count: int) -> None:
@@ -151,20 +150,15 @@ def _check_not_removed(workspace: Workspace, directory: str, before: attributes.
     raise Rejected("it was emptied, removed or replaced during the backup")
 
 
-def _resolve(directory: str) -> str:
-    return os.path.realpath(directory)
-
-
-def _prepare_change_detection(request: HelperRequest, directory: str) -> tuple[Path, range]:
-    """Return the volume's path, and when its parent snapshot was saved if that can be relied on."""
-    path = Path(_resolve(directory))
+def _prepare_change_detection(request: HelperRequest, directory: str) -> range:
+    """Return when the volume's parent snapshot was saved, if that can be relied on."""
     if mounts.find_filesystem(directory) in _RELIABLE_FILESYSTEMS:
         mounts.sync_filesystem(directory)
         with contextlib.suppress(OSError, ValueError):
             start, end, snapshot_id = _period_file(request).read_text().split()
             if snapshot_id == request.job.snapshot_id:
-                return path, range(int(start), int(end))
-    return path, range(0)
+                return range(int(start), int(end))
+    return range(0)
 
 
 def _record_period(request: HelperRequest, snapshot_id: str, started_at_ns: int) -> None:

@@ -22,9 +22,9 @@ import msgspec
 
 from skep.domain.messages.backups import BackupAction, BackupResult, RetainedFiles
 from skep.errors import Rejected
-from skep.restic.backend import SYSTEM_PATH
 from skep.restic.errors import ResticError
 from skep.runtime.beneath import open_beneath
+from skep.runtime.confinement import kernel
 from skep.worker.backups.adapters import files, incoming, mounts, retained, tarballs, workspaces
 from skep.worker.backups.adapters.protocol import (
     FRAME_HEADER,
@@ -47,7 +47,7 @@ _LOCK_RETRY_S = 0.05
 def main() -> None:
     """Serve the request on stdin."""
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=HelperRequest)
-    os.environ["PATH"] = f"{request.search_path}:{SYSTEM_PATH}"
+    os.environ.update(request.environment)
     try:
         with contextlib.ExitStack() as stack:
             response = HelperResponse(result=_run(stack, request))
@@ -75,11 +75,8 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
     if job.action.is_for_retained_copies:
         return _access_retained(stack, request)
     _lock(stack, state)
-    if os.geteuid() != 0 and job.repository is not None:
-        # Here, the next job removes what a killed job leaves behind.
-        delete(state / "tmp")
-        (state / "tmp").mkdir()
-        os.environ["TMPDIR"] = str(state / "tmp")
+    if job.repository is not None:
+        _use_temporary_directory(state / "tmp")
     workspace = workspaces.open_workspace(stack, request)
     if job.action in (BackupAction.SWAP, BackupAction.REVERT):
         # Finish moving the files, rather than leave the volume incomplete until the next job.
@@ -105,6 +102,18 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
             trees.record_restored(Path(request.location.source.device), ())
             return _describe_retained(workspace, job.operation_id)
     return BackupResult()
+
+
+def _use_temporary_directory(directory: Path) -> None:
+    if os.geteuid() == 0:
+        # Backups must also work when the disk is full.
+        directory.mkdir(exist_ok=True)
+        kernel.mount("skep", str(directory), kernel.INERT, "tmpfs", "mode=700")
+    else:
+        # The next job removes what a killed job leaves behind.
+        delete(directory)
+        directory.mkdir()
+    os.environ["TMPDIR"] = str(directory)
 
 
 def _describe_retained(workspace: Workspace, copy_id: str) -> BackupResult:

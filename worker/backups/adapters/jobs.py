@@ -35,6 +35,7 @@ from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
 from skep.rpc.peers import PeerStreams
 from skep.rpc.tunnel import open_tunnel
+from skep.runtime.confinement.grant import OPT_OUT
 from skep.runtime.env import Env
 from skep.runtime.space import NoSpace
 from skep.worker.backups.adapters import dumps, incoming, workspaces
@@ -301,8 +302,11 @@ def _check_names(job: BackupJob) -> None:
 
 
 def _create_request(job: BackupJob, location: Location) -> HelperRequest:
-    search_path = os.environ.get("PATH", SYSTEM_PATH)
-    return HelperRequest(job=job, location=location, search_path=search_path)
+    environment = {
+        "PATH": f"{os.environ.get('PATH', SYSTEM_PATH)}:{SYSTEM_PATH}",
+        OPT_OUT: os.environ.get(OPT_OUT, ""),
+    }
+    return HelperRequest(job=job, location=location, environment=environment)
 
 
 async def _send_archive(streams: Streams, archive: AsyncIterator[bytes]) -> None:

@@ -44,8 +44,8 @@ class HelperRequest:
 
     job: BackupJob
     location: Location
-    search_path: str
-    """The agent's PATH, which the launcher does not pass on."""
+    environment: dict[str, str]
+    """The agent's settings for tools, such as PATH, which the launcher does not pass on."""
 
 
 @dataclass(frozen=True, kw_only=True)

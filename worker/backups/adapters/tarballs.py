@@ -11,9 +11,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
 from skep.errors import Rejected
+from skep.runtime.confinement.grant import Grant, confine
 from skep.runtime.space import SpaceGuard
-from skep.worker.core.archives import CREATE_COMMAND, EXTRACT_COMMAND, ArchiveChecker
-from skep.worker.storage.core.entering import CONFINE_SCRIPT
+from skep.worker.core.archives import (
+    CREATE_COMMAND,
+    CREATE_GRANT,
+    EXTRACT_COMMAND,
+    EXTRACT_GRANT,
+    ArchiveChecker,
+)
 
 READ_BYTES = 256 * 1024
 ERROR_BYTES = 2000
@@ -38,7 +44,7 @@ def extract(chunks: Iterable[bytes], parent: str, guard: SpaceGuard) -> bool:
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, fd)
         os.fchmod(fd, _UNSET_MODE)
-        with _run(EXTRACT_COMMAND, f"/proc/self/fd/{fd}") as tar:
+        with _run(EXTRACT_COMMAND, EXTRACT_GRANT, f"/proc/self/fd/{fd}") as tar:
             assert tar.stdin is not None
             # If tar exits early, it reports the reason.
             with contextlib.suppress(BrokenPipeError), tar.stdin:
@@ -54,21 +60,17 @@ def extract(chunks: Iterable[bytes], parent: str, guard: SpaceGuard) -> bool:
 
 def create(directory: str, write: Callable[[bytes], object]) -> None:
     """Pass an archive of an open directory to `write`. Raises Rejected or OSError on failure."""
-    with _run(CREATE_COMMAND, directory) as tar:
+    with _run(CREATE_COMMAND, CREATE_GRANT, directory) as tar:
         assert tar.stdout is not None
         while chunk := tar.stdout.read(READ_BYTES):
             write(chunk)
 
 
 @contextlib.contextmanager
-def _run(command: str, directory: str) -> Iterator[subprocess.Popen[bytes]]:
+def _run(command: str, grant: Grant, directory: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run tar in a directory, and wait for it on exit. Raises Rejected if it fails."""
-    argv: tuple[str, ...] = ("sh", "-c", f"exec {command}")
-    if os.geteuid() == 0:
-        namespace = ("unshare", "--mount", "--propagation", "private", "--")
-        argv = (*namespace, "sh", "-ec", CONFINE_SCRIPT, f"exec {command}")
-    pipe = subprocess.PIPE
-    with subprocess.Popen(argv, cwd=directory, stdin=pipe, stdout=pipe, stderr=pipe) as tar:
+    argv, pipe = confine(grant, "sh", "-c", f"exec {command}"), subprocess.PIPE
+    with subprocess.Popen(argv, cwd=directory, env={}, stdin=pipe, stdout=pipe, stderr=pipe) as tar:
         assert tar.stderr is not None
         with ThreadPoolExecutor(1) as thread:
             errors = thread.submit(_read_first_line, tar.stderr)

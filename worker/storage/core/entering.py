@@ -1,4 +1,4 @@
-"""Builds shell commands that enter a volume without following symlinks, and stay inside it.
+"""Builds shell commands that enter a volume without following symlinks.
 
 Any node can replace `volumes` or `volumes/NAME` in the shared directory with a symlink at any time.
 A script therefore changes into the directory first, verifies its physical path, and from then on
@@ -9,42 +9,6 @@ from __future__ import annotations
 
 from pathlib import PurePosixPath
 from shlex import quote
-
-# Tasks or a file server can replace directories with symlinks while tar is running. The script
-# is therefore confined to the volume, the node's binaries, and the user names that ACLs need. It
-# can write only to the volume and cannot open any device. With a fourth argument, it can also read
-# the directory open on file descriptor 8, at /source.
-CONFINE_SCRIPT = """
-mount -t tmpfs -o nodev,nosuid,mode=755 skep /mnt
-mkdir /mnt/mnt /mnt/etc
-for path in /usr /bin /sbin /lib /lib64; do
-  if [ -L "$path" ]; then
-    cp -P "$path" /mnt
-  elif [ -d "$path" ]; then
-    mkdir "/mnt$path"
-    mount --bind "$path" "/mnt$path"
-    mount -o remount,bind,ro,nodev "/mnt$path"
-  fi
-done
-# These may hold configuration and keys.
-for path in /mnt/usr/local /mnt/usr/lib/ssl; do
-  if [ -d "$path" ] && [ ! -L "$path" ]; then mount -t tmpfs -o ro skep "$path"; fi
-done
-for path in /etc/passwd /etc/group /etc/ld.so.cache; do
-  if [ -f "$path" ]; then cp "$path" /mnt/etc; fi
-done
-if [ -n "$4" ]; then
-  mkdir /mnt/source
-  mount --no-canonicalize --bind /proc/self/fd/8 /mnt/source
-  mount -o remount,bind,ro,nodev,nosuid /mnt/source
-  exec 8<&-
-fi
-mount -o remount,bind,ro /mnt
-mount --no-canonicalize --bind . /mnt/mnt
-mount -o remount,bind,nodev,nosuid /mnt/mnt
-exec chroot /mnt sh -c "cd /mnt
-$0"
-"""
 
 
 def path_below(shared: str, device: str) -> str:

@@ -28,13 +28,16 @@ from skep.domain.rows.backups import (
 from skep.errors import CallError
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.restic.backend import find_executable, open_sftp_command
+from skep.restic.backend import open_sftp_command
 from skep.restic.errors import ResticError
+from skep.restic.runner import Restic
 
 PROBE_DEADLINE_S = 90
 REQUEST_DEADLINE_S = 30
 RESPONSE_LIMIT_BYTES = 64 * 1024
 ERROR_LIMIT = 300
+# A small file without sensitive content, which every machine has.
+_UPLOAD = "/proc/sys/kernel/ostype"
 _CONTENT = b"Skep wrote this file to test its access. It can be deleted.\n"
 
 CAN_DELETE = (
@@ -60,19 +63,23 @@ async def probe_destination(destination: BackupDestination, probe_id: str) -> tu
     """Return warnings about what an external destination does not enforce.
 
     Raises:
-        CallError: The server is unreachable or denies a required operation, or restic is missing.
+        CallError: The server is unreachable or denies a required operation, or restic cannot run.
     """
     endpoint = destination.endpoint
     assert endpoint is not None
     probe = _probe_sftp if is_sftp(endpoint.url) else _probe_s3
     try:
-        find_executable("restic", "restic")
         async with asyncio.timeout(PROBE_DEADLINE_S):
+            await Restic(_locate(endpoint, destination.manager_credentials)).version()
             return await asyncio.to_thread(probe, destination, endpoint, f"probe-{probe_id}")
     except (TimeoutError, subprocess.TimeoutExpired):
         raise failed_precondition(f"cannot use {endpoint.url}: the test timed out") from None
     except (ResticError, CallError, OSError) as error:
         raise failed_precondition(f"cannot use {endpoint.url}: {error}") from None
+
+
+def _locate(endpoint: BackupEndpoint, credentials: BackupCredentials) -> Repository:
+    return Repository(path="", password="", endpoint=endpoint, credentials=credentials)
 
 
 class _S3Client(NamedTuple):
@@ -186,16 +193,18 @@ def _probe_sftp(row: BackupDestination, endpoint: BackupEndpoint, name: str) -> 
     # A leading "-" ignores the command's failure.
     script = (
         *(f"-mkdir {parent}" for parent in parents),
-        *(f"put /proc/sys/kernel/ostype {path}.tmp", f"rename {path}.tmp {path}", f"rm {path}"),
+        *(f"put {_UPLOAD} {path}.tmp", f"rename {path}.tmp {path}", f"rm {path}"),
     )
     roles = {row.worker_credentials: "worker", row.manager_credentials: "manager"}
     for credentials, role in reversed(roles.items()):
-        repository = Repository(path="", password="", endpoint=endpoint, credentials=credentials)
-        with open_sftp_command(repository) as command:
+        with open_sftp_command(_locate(endpoint, credentials), _UPLOAD) as (command, fds):
             result = subprocess.run(
                 command,
                 input="\n".join(script).encode(),
-                capture_output=True,
+                env={},
+                pass_fds=fds,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
                 timeout=REQUEST_DEADLINE_S,
                 check=False,
             )
