@@ -105,7 +105,9 @@ class HttpProber:
             with theirs, contextlib.ExitStack() as on_failure:
                 on_failure.enter_context(ours)
                 command = (sys.executable, "-P", "-m", MODULE)
-                self._process = subprocess.Popen(command, stdin=theirs, stdout=subprocess.DEVNULL)
+                self._process = subprocess.Popen(
+                    command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL
+                )
                 on_failure.pop_all()
             ours.setblocking(False)
             self._requests = ours
