@@ -98,22 +98,35 @@ def _plan(kind: type[Struct]) -> tuple[tuple[str, Conceal | None], ...]:
     return tuple((name, markers[name]) for name in find_fields(kind, get_marker))
 
 
-def conceal(value: T) -> T:
-    """Replace all confidential values in an object or a tuple of objects with placeholders.
+def conceal(value: T, *, only: type[Struct] = Struct) -> T:
+    """Replace the confidential values in an object or a tuple of objects with placeholders.
 
-    Parts that contain none are returned as they are.
+    Parts that contain none are returned as they are. `only` selects the fields of one type.
     """
     if isinstance(value, tuple):
-        items = tuple([conceal(item) for item in value])
+        items = tuple([conceal(item, only=only) for item in value])
         return cast("T", value if items == value else items)
     assert isinstance(value, Struct), type(value)
     changes = {}
     for name, marker in _plan(type(value)):
-        if part := getattr(value, name):
-            concealed = conceal(part) if marker is None else marker.apply(part)
-            if concealed is not part and (marker is None or concealed != part):
+        if not (part := getattr(value, name)):
+            continue
+        if marker is None:
+            if (concealed := conceal(part, only=only)) is not part:
                 changes[name] = concealed
+        elif isinstance(value, only) and (concealed := marker.apply(part)) != part:
+            changes[name] = concealed
     return cast("T", replace(value, **changes) if changes else value)
+
+
+def find_all(value: Struct, kind: type[T]) -> Iterator[T]:
+    """Yield the parts of an object that are of a type with confidential fields, such as mounts."""
+    if isinstance(value, kind):
+        yield value
+    for name, marker in _plan(type(value)):
+        if marker is None and (part := getattr(value, name)):
+            for item in part if isinstance(part, tuple) else (part,):
+                yield from find_all(item, kind)
 
 
 def find_placeholder(value: Struct) -> str:
@@ -188,16 +201,3 @@ def _restore_items(new: tuple[Struct, ...], old: tuple[Struct, ...]) -> tuple[St
         originals.setdefault(getattr(shown, "identity", shown), set()).add(item)
     matches = ((item, originals.get(getattr(item, "identity", item), set())) for item in new)
     return tuple(restore(item, *found) if len(found) == 1 else item for item, found in matches)
-
-
-def iter_values(value: Struct) -> Iterator[str]:
-    """Yield the confidential strings in an object."""
-    for name, marker in _plan(type(value)):
-        part = getattr(value, name)
-        for item in part if isinstance(part, tuple) else filter(None, (part,)):
-            if marker is None:
-                yield from iter_values(item)
-            elif isinstance(item, tuple) and item[0].startswith(marker.keys):
-                yield item[1]
-            elif isinstance(item, str) and item not in marker.keywords:
-                yield item

@@ -69,9 +69,12 @@ class Mount(Struct, frozen=True, kw_only=True):
     """Set if the stack file mounts a path in its project directory, such as `./data`."""
 
     @property
-    def identity(self) -> tuple[MountKind, str, str]:
-        """What makes this the same mount in another version of the spec."""
-        return self.kind, self.source, self.target
+    def identity(self) -> tuple[MountKind, str, str, Pairs]:
+        """What makes this the same mount in another version of the spec.
+
+        It includes all options, so that a hidden password cannot be sent to a different server.
+        """
+        return self.kind, self.source, self.target, self.driver_options
 
 
 class FileReference(Struct, frozen=True, kw_only=True):

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Hashable, Iterable
+from functools import cached_property
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from skep.domain.base import SECOND_NS, Struct, replace
-from skep.domain.confidential import conceal, find_fields, list_structs
+from skep.domain.confidential import conceal, find_all, find_fields, list_structs
 from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import Caller, Role
 from skep.domain.messages.control import ServiceView
@@ -27,12 +28,13 @@ from skep.domain.messages.files import SecretView
 from skep.domain.messages.history import Annotation
 from skep.domain.messages.planning import PlannedService
 from skep.domain.rows.images import Image
-from skep.domain.rows.objects import Object, Revision, Service, Task
+from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import PartialRollback
 from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
+from skep.domain.spec.storage import Mount
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.authorization.core.ownership import Owners
@@ -53,14 +55,20 @@ class Access(enum.IntEnum):
     """Names, labels, settings and states."""
     LOGS = 1
     """Also text from tasks, and image digests. Viewers of the stack have this level."""
-    FULL = 2
-    """Also confidential values. It requires the permission to change the stack."""
+    VALUES = 2
+    """Also confidential values, except volume options. It replaces FULL for a spec that may have
+    inherited these options from a volume outside the caller's stacks.
+    """
+    FULL = 3
+    """Also all confidential values. It requires the permission to change the stack."""
 
 
 def redact(value: M, access: Access) -> M:
     """Return an object without what a level of access hides. This may be the original object."""
     if access is Access.FULL:
         return value
+    if access is Access.VALUES:
+        return conceal(value, only=Mount)
     value = conceal(value)
     return value if access is Access.LOGS else cast("M", _strip(_hide_output(value)))
 
@@ -81,7 +89,7 @@ class RowCache:
         if not changes:
             self._entries.clear()
         for change in changes if self._entries else ():
-            for access in (Access.PUBLIC, Access.LOGS):
+            for access in Access:
                 self._entries.pop((type(change.row), change.row.id, access), None)
 
     def redact(self, view: View, row: R, access: Access) -> R:
@@ -105,6 +113,7 @@ class Redactor:
         self._cache = cache or RowCache()
         self._owners = Owners(view)
         self._by_stack: dict[str | None, Access] = {}
+        self._by_service: dict[str, bool] = {}
         self._user: User | None = None
         # The access to the caller's stacks, and to what belongs to no stack.
         self._granted = self._default = Access.FULL
@@ -134,6 +143,29 @@ class Redactor:
         """Return the caller's access to a row or to a view of a row."""
         if self._default is self._granted:
             return self._granted
+        access = self._get_owner_access(value)
+        if access is Access.FULL and self._foreign_volumes and self._mounts_foreign_volume(value):
+            return Access.VALUES
+        return access
+
+    @cached_property
+    def _foreign_volumes(self) -> set[str]:
+        """The names of the volumes whose options are hidden from the caller."""
+        volumes = (volume for volume in self._view.all(Volume) if volume.driver_options)
+        return {row.name for row in volumes if self._get_row_access(row) is not Access.FULL}
+
+    def _mounts_foreign_volume(self, value: Struct) -> bool:
+        if not isinstance(value, Service | Task):
+            return any(mount.source in self._foreign_volumes for mount in find_all(value, Mount))
+        # The Docker API shows them together with their revisions.
+        service_id = value.id if isinstance(value, Service) else value.service_id
+        if service_id not in self._by_service:
+            revisions = self._view.revisions_of(service_id)
+            self._by_service[service_id] = any(map(self._mounts_foreign_volume, revisions))
+        is_current = isinstance(value, Service) and self._mounts_foreign_volume(value.spec)
+        return is_current or self._by_service[service_id]
+
+    def _get_owner_access(self, value: Struct) -> Access:
         match value:
             case Image() if not self._owners.stack_of(value):
                 return Access.LOGS  # Everyone may run images that belong to no stack.

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from skep.api import codec
-from skep.domain.base import Struct, replace
+from skep.domain.base import Struct, VolumeId, replace
 from skep.domain.confidential import REDACTED, conceal, find_fields, get_marker
 from skep.domain.identity import Role
 from skep.domain.messages.control import (
@@ -26,7 +26,7 @@ from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.options.docker import service_to_docker
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Config, Service
+from skep.domain.rows.objects import Config, Service, Volume
 from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
@@ -175,6 +175,31 @@ def test_viewers_see_which_settings_exist() -> None:
     with_shop(body)
 
 
+def test_a_spec_does_not_reveal_options_that_it_inherits_from_a_foreign_volume() -> None:
+    async def body(manager: Manager) -> None:
+        await manager.create(Volume(id=VolumeId("nas"), name="nas", driver_options=CIFS))
+        mount = Mount(kind=MountKind.VOLUME, source="nas", target="/nas")
+        web = spec("shop_web", env=(("OWN", "own value"),), mounts=(mount,))
+        stack = StackSpec(name="shop", services=(web,), external_volumes=("nas",))
+        act_as(Role.ADMIN, "root")
+        await manager.call("DeployStack", DeployStackRequest(request_id="shop", spec=stack))
+        service = get_service(manager, web.name)
+        assert service.spec.task.run.mounts[0].driver_options == CIFS
+        await manager.create(replace(task("shop-task"), service_id=service.id))
+        act_as(Role.DEPLOYER, "anna")
+        responses = await read_everything(manager, Role.VIEWER)
+        assert [name for name, data in responses.items() if CANARY in repr(data)] == []
+        assert "own value" in repr(responses["/tasks"])
+        data = await manager.call("GetService", GetRequest(ref=web.name))
+        shown = codec.decode(ServiceView, data).service.spec
+        assert CANARY.encode() not in await manager.call(
+            "UpdateService", update(replace(shown, replicas=0))
+        )
+        assert get_service(manager, web.name).spec.task == service.spec.task
+
+    with_manager(body)
+
+
 def test_a_docker_update_does_not_confirm_a_guessed_spec() -> None:
     async def body(manager: Manager, shown: ServiceSpec) -> None:
         service = get_service(manager, DB.name)
@@ -262,12 +287,15 @@ def list_ambiguous_requests(shown: ServiceSpec) -> list[tuple[str, Struct, str]]
     """Return requests with a placeholder that has no stored value, each with its field."""
     run, copy = shown.task.run, replace(shown, name="shop_copy")
     moved = (replace(run.mounts[0], source="shop_mine"),)
+    options = (("device", "//elsewhere/share"), ("o", REDACTED), ("type", "cifs"))
+    redirected = (replace(run.mounts[0], driver_options=options),)
     edits = {
         "env.COPY": ("env", (("COPY", REDACTED),)),
         "env.PASSWORD": ("env", (("PASSWORD", f"{REDACTED}!"),)),
         "args": ("args", (REDACTED, "--verbose")),
         "health.test": ("health.test", ("CMD-SHELL", REDACTED)),
         "mounts[0].driver_options.device": ("mounts", moved),
+        "mounts[0].driver_options.o": ("mounts", redirected),
         # Either hook could be the one that remains.
         "post_start[0].command": ("post_start", run.post_start[:1]),
         "pre_stop[0].command": ("pre_stop", run.post_start),
