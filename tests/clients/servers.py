@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support import netns
+from tests.support.commands import Commands
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd
-from tests.support.local_cluster import local_cluster
+from tests.support.local_cluster import LocalCluster, local_cluster
 from tests.support.netcluster import PLANES
 from tests.support.onemachine import Host
 
@@ -28,6 +29,8 @@ class Server:
     """Additional environment variables that clients need."""
     skep: Callable[..., str] | None = None
     """Runs the `skep` CLI against the cluster, if available."""
+    viewer: Server | None = None
+    """The same server with the credentials of a viewer, if it has users."""
 
     @property
     def is_skep(self) -> bool:
@@ -69,7 +72,19 @@ def skep(directory: Path, plane: str) -> Iterator[Server]:
         if plane == "containers":
             flags = (*flags, "--docker-host", stack.enter_context(dockerd()).url)
         cluster = stack.enter_context(local_cluster(directory, *flags, stack=None))
-        yield Server(plane, cluster.skep("context", "docker-host").strip(), skep=cluster.skep)
+        host = cluster.skep("context", "docker-host").strip()
+        yield Server(plane, host, skep=cluster.skep, viewer=_add_viewer(cluster, plane))
+
+
+def _add_viewer(cluster: LocalCluster, plane: str) -> Server:
+    directory = cluster.home.with_name(f"{cluster.home.name}-viewer")
+    directory.mkdir()
+    file = str(directory / "viewer.skep")
+    cluster.skep("user", "create", "viewer", "--role", "viewer", "--file", file)
+    viewer = Commands({**cluster.environ, "SKEP_CONFIG": str(directory / "config.json")})
+    viewer.skep("context", "import", file)
+    environ = {"DOCKER_TLS_VERIFY": "1", "DOCKER_CERT_PATH": str(directory / "identities/viewer")}
+    return Server(plane, viewer.skep("context", "docker-host").strip(), environ)
 
 
 @contextlib.contextmanager

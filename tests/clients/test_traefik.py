@@ -36,11 +36,14 @@ class Traefik:
 
 @pytest.fixture
 def traefik(docker: Docker, tmp_path: Path) -> Iterator[Traefik]:
-    """Traefik, polling the server every second."""
-    program = install_traefik()
+    """Traefik, polling the server every second. It needs only a viewer's credentials."""
+    program, server = install_traefik(), docker.server.viewer or docker.server
+    directory = server.environ.get("DOCKER_CERT_PATH")
+    files = ("ca", "cert", "key") if directory else ()
     instance = Traefik(find_free_port(), find_free_port())
     options = (
-        f"--providers.swarm.endpoint={docker.server.host}",
+        f"--providers.swarm.endpoint={server.host}",
+        *(f"--providers.swarm.tls.{name}={directory}/{name}.pem" for name in files),
         "--providers.swarm.refreshSeconds=1",
         f"--entryPoints.web.address=127.0.0.1:{instance.port}",
         f"--entryPoints.traefik.address=127.0.0.1:{instance._api}",
@@ -48,7 +51,7 @@ def traefik(docker: Docker, tmp_path: Path) -> Iterator[Traefik]:
         "--global.checkNewVersion=false",
         "--global.sendAnonymousUsage=false",
     )
-    with run_daemon([program, *options], tmp_path / "traefik.log", docker.server.environ):
+    with run_daemon([program, *options], tmp_path / "traefik.log", server.environ):
         yield instance
 
 
@@ -61,6 +64,7 @@ def test_all_tasks_have_a_route(docker: Docker, traefik: Traefik) -> None:
         "2",
         "--network",
         "front",
+        "--env=PASSWORD=hidden",
         *labels,
     )
     docker("service", "create", "-d", "--name", "web", *options, BUSYBOX, *IDLE)
