@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from skep.domain.base import replace
+from skep.domain.confidential import find_placeholder
 from skep.domain.options.hooks import STEPS
 from skep.domain.options.items import CONFIGS, NETWORKS
 from skep.domain.options.option import Option, format_key_values, to_stack_file, value_at
@@ -26,6 +27,7 @@ _TESTS = ("task.run.health.test", "task.run.ready.test", "task.run.leader.test")
 SUMMARY_LIMIT = 4
 # Shown where a spec uses the image's value.
 IMAGE_DEFAULT = "image default"
+HIDDEN_VALUES = "values that only users who can change the stack may read were not compared"
 
 Field = tuple[str, str]
 
@@ -82,6 +84,11 @@ def lines(field_changes: Sequence[Change]) -> Iterator[str]:
         for mark, value in (("-", change.old), ("+", change.new)):
             if value is not None:
                 yield f"{mark} {change.field}: {value}"
+
+
+def list_caveats(specs: Iterable[ServiceSpec]) -> list[str]:
+    """Return a note for a comparison of specs, if some of their values are hidden."""
+    return [HIDDEN_VALUES] if any(map(find_placeholder, specs)) else []
 
 
 # --------------------------------------------------------------------------------- fields

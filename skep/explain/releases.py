@@ -35,7 +35,9 @@ def describe_changes(revisions: Sequence[StackRevision]) -> dict[int, str]:
         before = rows.get(row.number - 1)
         changes = ""
         if before is not None:
-            changes = diff.stack_summary(before.spec, row.spec) or "stack settings"
+            is_redacted = diff.list_caveats(row.spec.services)
+            unknown = "stack settings or hidden values" if is_redacted else "stack settings"
+            changes = diff.stack_summary(before.spec, row.spec) or unknown
         summaries[row.number] = "; ".join(filter(None, (row.note, partial_note(row), changes)))
     return summaries
 

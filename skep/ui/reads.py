@@ -184,7 +184,8 @@ async def diff(cluster: Cluster, params: Params) -> dict[str, object]:
                 f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
             )
     changes = await compute(differ.release_changes, specs[old], specs[new])
-    return {"old": old, "new": new, "lines": tuple(differ.lines(changes))}
+    caveats = differ.list_caveats((specs[old], specs[new]))
+    return {"old": old, "new": new, "lines": (*differ.lines(changes), *caveats)}
 
 
 class StackDetails(Struct, frozen=True, kw_only=True):

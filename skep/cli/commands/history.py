@@ -82,6 +82,8 @@ async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
     revisions = await cluster.services.history(service.id)
     old, new = _select_revisions(service, revisions, options)
     differences = differ.release_changes(old.spec, new.spec)
+    for caveat in differ.list_caveats((old.spec, new.spec)):
+        output.note(f"skep: note: {caveat}")
     if options.format != "text":
         header = {"service": service.name, "from": old.number, "to": new.number}
         changes = {"changes": msgspec.to_builtins(differences)}

@@ -110,6 +110,8 @@ def _show_changes(
     differences = differ.stack_changes(
         StackSpec(name=name, services=tuple(old)), StackSpec(name=name, services=tuple(new))
     )
+    for caveat in differ.list_caveats((*old, *new)):
+        output.note(f"skep: note: {caveat}")
     if options.format != "text":
         header = {"stack": name, "from": labels[0], "to": labels[1]}
         output.write(header | {"services": msgspec.to_builtins(differences)}, shape=options.format)

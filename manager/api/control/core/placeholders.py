@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from skep.domain.base import Struct, replace
-from skep.domain.confidential import PLACEHOLDER_PROBLEM, find_placeholder, restore
+from skep.domain.confidential import PLACEHOLDER_PROBLEM, REDACTED, find_placeholder, restore
 from skep.domain.identity import Caller
 from skep.domain.messages.control import DeployStackRequest, UpdateServiceRequest
 from skep.domain.messages.planning import PlanStackRequest
@@ -67,5 +67,9 @@ def _restore_service(
     results = {restore(sent, stored) for stored in (current, deployed) if stored is not None}
     complete = [spec for spec in results if not find_placeholder(spec)]
     if len(complete) > 1:
-        return sent
+        raise invalid_field(
+            "spec.services",
+            f"{REDACTED} is ambiguous in service {sent.name!r}, because its hidden values have "
+            "changed since the stack was deployed; specify the values",
+        )
     return complete[0] if complete else restore(sent, current or deployed or sent)

@@ -34,6 +34,7 @@ from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import HealthCheck, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
 from skep.errors import Code
+from skep.explain import diff
 from skep.manager.api.dockerapi.core.services import spec_index
 from skep.manager.api.dockerapi.core.tasks import placeholder_id
 from skep.manager.api.dockerapi.messages import Request, Response
@@ -170,6 +171,7 @@ def test_viewers_see_which_settings_exist() -> None:
         assert run.env == (("EMPTY", REDACTED), ("PASSWORD", REDACTED))
         assert (run.command, run.args) == ((REDACTED,), (REDACTED,))
         assert run.health == HealthCheck(test=("HTTP", REDACTED))
+        assert (diff.list_caveats([shown]), diff.list_caveats([DB])) == ([diff.HIDDEN_VALUES], [])
         assert (run.image, shown.labels) == (DB.task.run.image, DB.labels)
 
     with_shop(body)
@@ -341,7 +343,7 @@ def test_a_deploy_is_rejected_if_the_stack_and_its_service_have_different_values
         stack = manager.store.tables.named(Stack, "shop")
         assert stack is not None
         request = DeployStackRequest(request_id="r", spec=conceal(stack.spec))
-        assert (await manager.respond("DeployStack", request))[0] is Code.INVALID_ARGUMENT
+        assert "is ambiguous" in str((await manager.respond("DeployStack", request))[1])
 
     with_shop(body)
 
