@@ -106,9 +106,8 @@ def conceal(value: T, *, only: type[Struct] = Struct) -> T:
     if isinstance(value, tuple):
         items = tuple([conceal(item, only=only) for item in value])
         return cast("T", value if items == value else items)
-    assert isinstance(value, Struct), type(value)
-    changes = {}
-    for name, marker in _plan(type(value)):
+    struct, changes = cast("Struct", value), {}
+    for name, marker in _plan(type(struct)):
         if not (part := getattr(value, name)):
             continue
         if marker is None:
@@ -116,7 +115,7 @@ def conceal(value: T, *, only: type[Struct] = Struct) -> T:
                 changes[name] = concealed
         elif isinstance(value, only) and (concealed := marker.apply(part)) != part:
             changes[name] = concealed
-    return cast("T", replace(value, **changes) if changes else value)
+    return cast("T", replace(struct, **changes)) if changes else value
 
 
 def find_all(value: Struct, kind: type[T]) -> Iterator[T]:

@@ -10,9 +10,14 @@ from skep.domain.base import Pairs, pairs
 from skep.domain.options.values import BadValue
 
 _INT64 = range(-(2**63), 2**63)
-_JSON_TYPES = {
-    **{str: "a string", bool: "a boolean", int: "an integer", float: "a decimal number"},
-    **{list: "a list", dict: "an object", type(None): "null"},
+_JSON_TYPES: Mapping[type, str] = {
+    str: "a string",
+    bool: "a boolean",
+    int: "an integer",
+    float: "a decimal number",
+    list: "a list",
+    dict: "an object",
+    type(None): "null",
 }
 
 

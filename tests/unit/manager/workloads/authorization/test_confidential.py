@@ -73,7 +73,8 @@ RUN = "task.run."
 
 async def call_docker(manager: Manager, route: str, body: object = None, **query: str) -> Response:
     data = b"" if body is None else json.dumps(body).encode()
-    response = await manager.gateway.serve(Request(*route.split(), query, data))  # type: ignore[arg-type]
+    method, path = route.split()
+    response = await manager.gateway.serve(Request(method, path, query, data))
     assert isinstance(response, Response)
     return response
 
