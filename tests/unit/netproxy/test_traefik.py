@@ -14,7 +14,13 @@ import pytest
 from skep.cli.spec.ingress import Router, router_spec
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, pairs, replace
 from skep.domain.ingress import PING_PORT
-from skep.domain.messages.endpoints import Endpoint, NetworkEntry, RouterFiles, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    Endpoint,
+    NetworkEntry,
+    RouterFiles,
+    ServiceEndpoints,
+    TrafficSplit,
+)
 from skep.domain.rows.objects import Attachment
 from skep.domain.spec.service import PROCESS
 from skep.netproxy.core.addressing import RelayAddressing
@@ -274,6 +280,36 @@ def test_status_codes_of_one_service_do_not_accumulate_in_the_router(
             await wait_for_series(server, host, b"a-pr", exist=False)
             assert await count_requests() == {"web": before + 7}
         other.kill()
+
+    run_scenario(scenario)
+
+
+def test_a_reset_of_series_loses_no_requests_of_a_canary_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        web, stable = await Web().start(), await Web().start()
+        split = TrafficSplit(revision=2, stable_revision=1)
+        shop = replace(service("shop", stable, **{"routers.a.rule": "Host(`b.org`)"}), split=split)
+        async with routing(tmp_path, [web]) as (server, host):
+
+            async def count_attempts() -> int:
+                [live] = (await server.counters.read_live([shop.service_id])).services
+                return sum(bucket.requests for bucket in live.buckets)
+
+            await server.update(snapshot(2, web, others=(shop,)))
+            await wait_until_routed(host, b"b.org")
+            before = await count_attempts()
+            with monkeypatch.context() as patch:
+                # Each of the 20 buckets gets a series.
+                patch.setattr(series, "SERIES_LIMIT", 20)
+                assert await send_requests(host, 20, b"b.org") == OK
+                await server.counters.read_history()
+            await wait_for_series(server, host, b"a-shop-", exist=False)
+            assert await send_requests(host, 20, b"b.org") == OK
+            await wait_for_series(server, host, b"a-shop~1-k00", exist=True)
+            assert await count_attempts() == before + 40
+        stable.kill()
 
     run_scenario(scenario)
 
