@@ -7,6 +7,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from skep.domain.tasktext import Text
 
 
 class Retryable(Exception):
@@ -19,7 +23,7 @@ class Rejected(Exception):
     `field` is the path of the offending field, such as "spec.ports[0].target", if there is one.
     """
 
-    def __init__(self, message: str, *, field: str = "") -> None:
+    def __init__(self, message: Text, *, field: str = "") -> None:
         super().__init__(message)
         self.field = field
 
@@ -120,13 +124,14 @@ DUPLICATE = "duplicate"
 class CallError(Exception):
     """A call returned an error, or no response at all (UNAVAILABLE, UNKNOWN).
 
-    `details` holds machine-readable information, such as the leader's address.
+    `details` holds machine-readable information, such as the leader's address. `message`, and
+    thus the response, omits task text; see `skep.domain.tasktext.error_text`.
     """
 
-    def __init__(self, code: Code, message: str, details: Mapping[str, str] | None = None) -> None:
+    def __init__(self, code: Code, message: Text, details: Mapping[str, str] | None = None) -> None:
         super().__init__(message)
         self.code = code
-        self.message = message
+        self.message = str(message)
         self.details = dict(details or {})
 
 

@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 
 from skep.domain.base import Struct
 from skep.domain.rows.operations import Operation, OperationPhase, OperationPlan
+from skep.domain.tasktext import Text
 from skep.errors import Retryable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.store.core.tables import View
@@ -86,7 +87,7 @@ class Driver(Generic[S]):
     """Takes the next step if one is due. It is called only while all claims are granted. If it
     raises CallError, its writes are discarded, and `fail` is called with the message.
     """
-    fail: Callable[[Step[S], str], None]
+    fail: Callable[[Step[S], Text], None]
     """Ends the operation with an error, or starts to undo it."""
     cancel: Callable[[Step[S], bool], None]
     """Responds to a cancellation, given `force`. Raises CallError, saying why, if it is too late.

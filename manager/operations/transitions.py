@@ -6,6 +6,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from skep.domain.rows.operations import OperationPriority, WaitReason
+from skep.domain.tasktext import error_text
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
@@ -28,7 +29,7 @@ def advance(step: Step[Any]) -> None:
     try:
         driver.advance(step.within(attempt))
     except CallError as error:
-        driver.fail(step, error.message)
+        driver.fail(step, error_text(error))
     else:
         tx.caller = attempt.caller
         tx.merge(attempt)

@@ -19,6 +19,7 @@ import msgspec
 from skep.api.budgets import get_message_budget, limit_decoder
 from skep.domain.base import Struct, decoder
 from skep.domain.base import unwrap_type as unwrap_type
+from skep.domain.tasktext import may_contain_task_text, reveal_task_text
 from skep.errors import Rejected
 
 S = TypeVar("S", bound=Struct)
@@ -73,6 +74,15 @@ def decode(kind: type[S], data: bytes) -> S:
     if _may_be_too_large(data) and _has_large_integer(message):
         _validate_encodable(message)
     return message
+
+
+def decode_revealed(kind: type[S], data: bytes) -> S:
+    """Like `decode`, but for a user: all `Text` fields are strings that include task text.
+
+    Managers drop the task text that a caller may not see before they respond.
+    """
+    message = decode(kind, data)
+    return reveal_task_text(message) if may_contain_task_text(data) else message
 
 
 def prefix_field_path(name: str, error: Rejected) -> Rejected:

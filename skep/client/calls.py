@@ -64,7 +64,10 @@ class Caller:
         addresses: Sequence[str],
         env: ClientEnv,
         deadline_s: float,
+        *,
+        reveal_tasks: bool = True,
     ) -> None:
+        """Initialize the caller. Without `reveal_tasks`, responses keep their `TaskText`."""
         if not addresses:
             raise ValueError("at least one manager address is required")
         self.clock = env.clock
@@ -74,6 +77,7 @@ class Caller:
         self.addresses = tuple(addresses)
         self._initial_addresses = self.addresses
         self._env = env
+        self._decode = codec.decode_revealed if reveal_tasks else codec.decode
         self._channels = {address: env.transport.channel(address) for address in addresses}
         self._index = 0
         self._refreshed_at: float | None = None
@@ -156,7 +160,7 @@ class Caller:
             try:
                 channel = self._channels[address]
                 payload = await channel.call(f"{service}/{method}", data, deadline_s=limit_s)
-                response = codec.decode(response_type, payload)
+                response = self._decode(response_type, payload)
                 await self.refresh_addresses()
                 return response
             except CallError as error:

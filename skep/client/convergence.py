@@ -300,7 +300,7 @@ def _not_converged_error(
 def counts_text(view: ServiceView) -> str:
     """Summarize a service's running task count and any problems."""
     update = view.service.update
-    update_message = update.message if update is not None and update.state.is_active else ""
+    update_message = str(update.message) if update is not None and update.state.is_active else ""
     reasons = "; ".join(filter(None, (update_message, *state.problems(view))))
     detail = f" ({reasons})" if reasons else ""
     return f"{view.service.name} {view.running}/{view.desired}{detail}"

@@ -55,7 +55,7 @@ async def stream(
         opened_at = clock.now()
         try:
             while (frame := await connection.receive()) is not None:
-                yield codec.decode(message_type, frame)
+                yield codec.decode_revealed(message_type, frame)
         finally:
             await connection.close()
     except (StreamBroken, CallError) as error:

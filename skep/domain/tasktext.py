@@ -45,9 +45,9 @@ class TaskText(Struct, frozen=True, kw_only=True):
         """Format the summary."""
         return format(self.summary, format_spec)
 
-    def __rich_repr__(self) -> Iterable[str]:
+    def __rich_repr__(self) -> list[Any]:
         """Override msgspec's hook for pretty-printers, which lists every field."""
-        return (self.summary,)
+        return [self.summary]
 
     def __contains__(self, part: str) -> bool:
         """Return whether the summary contains `part`."""
@@ -65,7 +65,9 @@ class TaskText(Struct, frozen=True, kw_only=True):
 
     def __add__(self, other: Text) -> TaskText:
         """Append text."""
-        return TaskText(summary=f"{self}{other}", _task_text=self._task_text + reveal(other))
+        return TaskText(
+            summary=self.summary + str(other), _task_text=self._task_text + reveal(other)
+        )
 
     def __radd__(self, other: str) -> TaskText:
         """Prepend text."""
@@ -97,12 +99,19 @@ def reveal(text: Text) -> str:
     return text._task_text if isinstance(text, TaskText) else text
 
 
-def join_text(separator: str, texts: Iterable[Text]) -> Text:
+def join_text(separator: Text, texts: Iterable[Text]) -> Text:
     """Join messages like `str.join`, keeping their quotations separate."""
     result: Text = ""
     for index, text in enumerate(texts):
         result = result + separator + text if index else text
     return result
+
+
+def edit_text(text: Text, edit: Callable[[str], str]) -> Text:
+    """Apply a pure function, such as one that removes control characters, to both forms."""
+    if isinstance(text, str):
+        return edit(text)
+    return quote(edit(text._task_text), edit(text.summary))
 
 
 def error_text(error: BaseException) -> Text:

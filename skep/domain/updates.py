@@ -25,6 +25,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.storage import StorageKind, writable_storage_of
+from skep.domain.tasktext import Text
 
 KERNEL = "kernel"
 UNLESS_IMAGES = " unless its image has one"
@@ -36,7 +37,7 @@ _OWN_ADDRESS = (".Task.Address", "SKEP_TASK_ADDRESS")
 class Obstacle(Struct, frozen=True):
     """A condition that prevents a start-first update."""
 
-    what: str
+    what: Text
     """A noun phrase that completes the sentence "it has ..."."""
     remedy: str = ""
     """The suggested fix, or "" if there is none."""
@@ -161,7 +162,7 @@ def _written_file_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterato
     for task in healthy:
         path = task.status.written_file
         if path and (task.revision == latest or not task.is_terminal):
-            yield Obstacle(f"host files that it writes to, such as {path}")
+            yield Obstacle("host files that it writes to, such as " + path)
 
 
 def _unknown_write_obstacles(

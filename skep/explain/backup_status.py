@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.spec.backups import NODES_DESTINATION
+from skep.domain.tasktext import join_text
 from skep.explain.text import format_time, printable
 
 
@@ -47,7 +48,7 @@ def list_warnings(catalog: ListBackupsResponse) -> list[str]:
     for series, health in zip(catalog.series, catalog.health, strict=True):
         if health.reason:
             parts = series.title, health.reason, series.error_detail
-            warnings.append(printable(": ".join(filter(None, parts))))
+            warnings.append(printable(join_text(": ", filter(None, parts))))
     for gap in catalog.uncovered:
         name = f"{gap.name} of {gap.service}" if gap.service else gap.name
         warnings.append(printable(f"{name} is not covered: {gap.reason}"))

@@ -48,7 +48,7 @@ def describe_release(service: Service) -> str:
     if canary.phase is CanaryPhase.STARTING:
         parts.append("its tasks are starting")
     if canary.is_held:
-        parts.append(canary.verdict)
+        parts.append(str(canary.verdict))
     return "; ".join(parts if is_routed else (*parts, HEALTH_ONLY))
 
 

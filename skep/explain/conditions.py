@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.problems import TaskReason
+from skep.domain.tasktext import Text, join_text
 
 _TEMPLATES = {
     TaskReason.NONE: "{message}",
@@ -29,18 +30,18 @@ _TEMPLATES = {
 }
 
 
-def describe_status(status: TaskStatus) -> str:
+def describe_status(status: TaskStatus) -> Text:
     """Return why a task is in its state, apart from its error. The result may be empty."""
     is_in_progress = status.reason is TaskReason.IN_PROGRESS
     return describe_delay(status) or (status.state.value if is_in_progress else "")
 
 
-def describe_delay(status: TaskStatus) -> str:
+def describe_delay(status: TaskStatus) -> Text:
     """Return `describe_status`, or "" if that only repeats the state."""
-    return _TEMPLATES[status.reason].format(message=status.message)
+    return join_text(status.message, _TEMPLATES[status.reason].split("{message}"))
 
 
-def explain_status(status: TaskStatus) -> str:
+def explain_status(status: TaskStatus) -> Text:
     """Return a task's error, or else the reason for its state, or else the state."""
     return status.error or describe_status(status) or status.state.value
 

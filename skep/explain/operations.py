@@ -9,6 +9,7 @@ from skep.domain.rows.operations import (
     OperationWait,
     WaitReason,
 )
+from skep.domain.tasktext import Text
 from skep.explain.text import megabytes, printable, short_id
 
 _WAITS = {
@@ -80,5 +81,5 @@ def describe_failure(operation: Operation) -> str:
     return f"the {printable(operation.title)} {verb}: {describe_status(operation)}"
 
 
-def _join(*texts: str) -> str:
-    return "; ".join(printable(line) for text in texts for line in text.splitlines() if line)
+def _join(*texts: Text) -> str:
+    return "; ".join(printable(line) for text in texts for line in str(text).splitlines() if line)

@@ -302,7 +302,7 @@ def _sleep_findings(inputs: DiagnosisInput) -> Iterator[Observation]:
 
 def _data_findings(inputs: DiagnosisInput) -> list[Observation]:
     problems = (item for item in inputs.view.problems if item.cause.code is ProblemCode.DATA)
-    return [Observation(subject="data", message=problem.text) for problem in problems]
+    return [Observation(subject="data", message=str(problem.text)) for problem in problems]
 
 
 def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:
@@ -486,7 +486,7 @@ def _port_findings(inputs: DiagnosisInput) -> list[Observation]:
                     inputs.service, cause
                 )
             findings.append(
-                Observation(subject=f"port on {name}", message=problem.text, advice=advice)
+                Observation(subject=f"port on {name}", message=str(problem.text), advice=advice)
             )
     for port in inputs.service.effective_ports:
         if port.published is None:

@@ -19,6 +19,7 @@ from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, UpdateOrder
 from skep.domain.storage import has_writable_storage
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES, SYSTEM_MEMORY_LABEL
+from skep.domain.tasktext import Text
 from skep.explain import drains, memory, remedies
 from skep.explain.advice import (
     Advice,
@@ -70,7 +71,7 @@ def _diagnose_tasks(
     if task.is_terminal:
         return _diagnose_terminated(history, service, now_ns, is_latest=is_latest)
     if not task.is_wanted:
-        return f"{_task_text(task, nodes)} is stopping and will be replaced", ""
+        return f"{_name_task(task, nodes)} is stopping and will be replaced", ""
     if task.start_at_ns is not None and task.start_at_ns > now_ns:
         wait = f"back-off: restarting in {format_duration(task.start_at_ns - now_ns)}"
         return _with_failure_count(wait, history, service, now_ns)
@@ -86,10 +87,10 @@ def _diagnose_tasks(
             and previous.lost_at_ns is not None
             and previous.revision == task.revision
         ):
-            message += f"; {_task_text(previous, nodes)} is kept if its node reconnects"
+            message += f"; {_name_task(previous, nodes)} is kept if its node reconnects"
         elif previous is not None and is_retained:
             message = (
-                f"{_task_text(previous, nodes)} is still running; its replacement is {message}"
+                f"{_name_task(previous, nodes)} is still running; its replacement is {message}"
             )
             is_start_first = service.spec.update.order is UpdateOrder.START_FIRST
             if is_start_first and "resources" in _failed_filters(task):
@@ -115,7 +116,7 @@ def _diagnose_crash_loop(
         return None
     uptime = format_duration(now_ns - (task.healthy_at_ns or now_ns))
     message = (
-        f"restarted {times(task.attempt)}; {_task_text(task, nodes)} has been running for "
+        f"restarted {times(task.attempt)}; {_name_task(task, nodes)} has been running for "
         f"{uptime} and is considered stable after {format_duration(task.steady_after_ns)}"
     )
     completed = [old for old in history if old.status.state is TaskState.COMPLETE]
@@ -182,7 +183,7 @@ def _diagnose_running(
     if not task.status.is_healthy:
         ago = format_duration(now_ns - task.status.since_ns)
         return (
-            f"{_task_text(task, nodes)} failed its health check (running for {ago}) and "
+            f"{_name_task(task, nodes)} failed its health check (running for {ago}) and "
             + describe_replacement(task, now_ns),
             "check the logs: " + logs_command(service.name),
         )
@@ -217,7 +218,7 @@ def _diagnose_unready(
     """Diagnose a task that fails its readiness check."""
     output = task.status.message
     return (
-        f"{_task_text(task, nodes)} {what} ({output}); it keeps running but receives no traffic",
+        f"{_name_task(task, nodes)} {what} ({output}); it keeps running but receives no traffic",
         "check what its readiness check depends on, and the logs: " + logs_command(service.name),
     )
 
@@ -237,15 +238,15 @@ def diagnose_waiting(
     if previous.lost_at_ns is not None and service.spec.task.is_exclusive:
         return _diagnose_fencing(previous, service, nodes, now_ns)
     if node is not None and node.state is NodeState.DOWN:
-        return f"waiting briefly for {_task_text(previous, nodes)}: the node is down", ""
+        return f"waiting briefly for {_name_task(previous, nodes)}: the node is down", ""
     if node is not None and node.description.disk_problem:
-        return f"waiting for {_task_text(previous, nodes)} to stop: the node's disk is full", ""
+        return f"waiting for {_name_task(previous, nodes)} to stop: the node's disk is full", ""
     if problem := _engine_problem(previous, service, nodes):
-        return f"waiting for {_task_text(previous, nodes)} to stop; {problem}", ""
+        return f"waiting for {_name_task(previous, nodes)} to stop; {problem}", ""
     run = service.spec.task.run
     since = format_duration(now_ns - previous.updated_at_ns)
     return (
-        f"waiting for {_task_text(previous, nodes)} to stop: stopping for {since} (drain timeout "
+        f"waiting for {_name_task(previous, nodes)} to stop: stopping for {since} (drain timeout "
         f"{format_duration(drain_timeout_ns(service.spec))}, then stop grace period "
         f"{format_duration(run.stop_grace_ns)})",
         "if the task ignores its stop signal, lower --stop-grace-period; if its connections are "
@@ -269,7 +270,7 @@ def _diagnose_fencing(
     fencing_timeout = format_duration(service.spec.task.stop_after_disconnect_ns or 0)
     grace = format_duration(service.spec.task.run.stop_grace_ns)
     return (
-        f"waiting for {_task_text(previous, nodes)} to be fenced, because it must never run "
+        f"waiting for {_name_task(previous, nodes)} to be fenced, because it must never run "
         f"twice: the node was lost {since} ago and stops the task {fencing_timeout} after losing "
         f"contact with the leader, plus a stop grace period of {grace}",
         "if the node reconnects before then, the task is kept",
@@ -288,8 +289,8 @@ def _diagnose_starting(
     """
     task = history[-1]
     if retained is not None and task.status.state is TaskState.READY:
-        what = f"{_task_text(task, nodes)} is ready and starts when the update reaches this slot"
-        return f"{what}; {_task_text(retained, nodes)} keeps running until then", ""
+        what = f"{_name_task(task, nodes)} is ready and starts when the update reaches this slot"
+        return f"{what}; {_name_task(retained, nodes)} keeps running until then", ""
     since = format_duration(now_ns - (task.status.since_ns or task.updated_at_ns))
     node = nodes.get(task.node_id) if task.node_id else None
     if node is not None and node.state is NodeState.DOWN:
@@ -297,7 +298,7 @@ def _diagnose_starting(
     is_held = task.desired_state is DesiredState.READY and task.status.state is TaskState.READY
     if is_held and has_writable_storage(service.spec, history):
         return (
-            f"{_task_text(task, nodes)} has been ready for {since} and is waiting for the service "
+            f"{_name_task(task, nodes)} has been ready for {since} and is waiting for the service "
             "that previously used its storage to stop",
             "'" + command("skep service ls") + "' lists that service until it has stopped",
         )
@@ -309,19 +310,19 @@ def _diagnose_starting(
         what = f"started {since} ago and is not ready yet"
         what, advice = _diagnose_unready(what, task, service, nodes)
     elif task.status.state is TaskState.STARTING and has_health_check:
-        what = f"{_task_text(task, nodes)} started {since} ago and is not healthy yet"
+        what = f"{_name_task(task, nodes)} started {since} ago and is not healthy yet"
         if delay := describe_delay(task.status):
             what += f": {delay}"
     else:
         state, message = task.status.state.value, describe_delay(task.status)
         reason = f": {message}" if message else ""
-        what = f"{_task_text(task, nodes)} has been {state} for {since}{reason}"
+        what = f"{_name_task(task, nodes)} has been {state} for {since}{reason}"
     # A task that cannot reach its engine reports that itself.
     is_retrying = task.status.reason is TaskReason.RETRYING
     if not is_retrying and (problem := _engine_problem(task, service, nodes)):
         what += f"; {problem}"
     if retained is not None:
-        what += f"; {_task_text(retained, nodes)} is still running"
+        what += f"; {_name_task(retained, nodes)} is still running"
     what, fix = _with_failure_count(what, history, service, now_ns)
     return what, fix or advice
 
@@ -509,7 +510,7 @@ def _size(size_bytes: int) -> str:
     return f"{size_bytes / 2**30:.1f} GiB"
 
 
-def _task_text(task: Task, nodes: Mapping[NodeId, Node]) -> str:
+def _name_task(task: Task, nodes: Mapping[NodeId, Node]) -> str:
     node = nodes.get(task.node_id) if task.node_id else None
     location = f" on {node.name}" if node is not None else ""
     return f"task {short_id(task.id)}{location}"
@@ -530,7 +531,7 @@ def _exited_ago(task: Task, now_ns: int) -> str:
     return f"{format_duration(now_ns - at_ns)} ago"
 
 
-def _exit_reason(task: Task) -> str:
+def _exit_reason(task: Task) -> Text:
     """Describe why a task terminated."""
     status = task.status
     code = "" if status.exit_code is None else f"exit code {status.exit_code}"

@@ -148,7 +148,7 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
     findings = [Observation(subject="update", message=what, advice=advice)]
     if partial is not None:
         advice = "if the earlier version can read the data: " + rollback
-        findings.append(Observation(subject="storage", message=partial.message, advice=advice))
+        findings.append(Observation(subject="storage", message=str(partial.message), advice=advice))
     return findings
 
 

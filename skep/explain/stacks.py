@@ -15,6 +15,7 @@ from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
+from skep.domain.tasktext import Text, join_text
 from skep.explain import state
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names
@@ -115,7 +116,7 @@ def waiting_reasons(view: StackView) -> dict[str, str]:
     update = view.stack.update
     if update is not None and update.state.is_active:
         reasons |= {
-            change.name: change.message or "waiting to be updated"
+            change.name: str(change.message) or "waiting to be updated"
             for change in update.services
             if change.is_waiting
         }
@@ -138,14 +139,14 @@ def _cause_text(view: StackView) -> str:
     return f"{'waiting for ' if view.waiting else ''}{_with_name(name, reason)}{also}"
 
 
-def failure(update: StackUpdate) -> str:
+def failure(update: StackUpdate) -> Text:
     """Return the reason why an update failed, including the name of the failed service."""
     return _with_name(update.failed, update.reason) if update.failed else update.reason
 
 
-def _with_name(name: str, reason: str) -> str:
+def _with_name(name: str, reason: Text) -> Text:
     """Prefix a reason with a service's name, unless that would repeat the name."""
-    return reason if reason.startswith(name) else with_reason(name, reason)
+    return reason if str(reason).startswith(name) else join_text(": ", filter(None, (name, reason)))
 
 
 def downgrade_warning(names: Sequence[str]) -> str:
@@ -174,6 +175,6 @@ def partial_note(revision: StackRevision) -> str:
     return f"not rolled back to protect data: {', '.join(revision.partial.services)}"
 
 
-def with_reason(text: str, reason: str) -> str:
+def with_reason(text: str, reason: Text) -> str:
     """Return "text: reason", or only the text if there is no reason."""
     return f"{text}: {reason}" if reason else text

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
+from skep.domain.tasktext import Text
 from skep.explain.canary import describe_release
 from skep.explain.memory import killed_text
 from skep.explain.sleep import find_wake_blocker
@@ -72,7 +73,7 @@ def describe_service(view: ServiceView) -> Description:
         return Description(severity, title, "")
     data = [problem.text for problem in view.problems if problem.cause.code is ProblemCode.DATA]
     if data and view.is_converged:
-        return Description("bad", "Needs recovery", "; ".join(data))
+        return Description("bad", "Needs recovery", "; ".join(map(str, data)))
     if view.service.is_stopped and view.phase is not Phase.RUNNING:
         is_stopping = view.phase is Phase.STARTING
         return (
@@ -84,7 +85,7 @@ def describe_service(view: ServiceView) -> Description:
         return Description("bad", "Cannot wake", reason)
     reasons, update = problems(view), view.service.update
     if view.phase in _WITH_REASON and update is not None and update.reason:
-        reasons = (update.reason, *reasons)
+        reasons = (str(update.reason), *reasons)
     if release := describe_release(view.service):
         title = "Awaiting promotion" if view.is_awaiting_promotion else title
         reasons = (*reasons, release)
@@ -119,10 +120,10 @@ def status_line(view: ServiceView) -> tuple[str, str]:
 
 def problems(view: ServiceView) -> tuple[str, ...]:
     """Return the text of each of a service's problems."""
-    return tuple(map(problem_text, view.problems))
+    return tuple(str(problem_text(problem)) for problem in view.problems)
 
 
-def problem_text(problem: Problem) -> str:
+def problem_text(problem: Problem) -> Text:
     """Describe a problem, including its first slot or its node, and the restart count."""
     code, facts = problem.cause.code, dict(problem.cause.details)
     if code is ProblemCode.NO_ADDRESS:
@@ -132,8 +133,10 @@ def problem_text(problem: Problem) -> str:
     if code is ProblemCode.PROCESSES_KILLED and problem.slots and has_count:
         return f"{problem.slots[0]}: {killed_text(int(facts['processes']))}"
     if problem.nodes:
-        return f"not yet applied on {join_names(problem.nodes)}: {problem.text}"
+        return f"not yet applied on {join_names(problem.nodes)}: " + problem.text
     is_node_problem = code in (ProblemCode.PORT, ProblemCode.PORT_HELD) and not problem.slots
     location = facts.get("node", "") if is_node_problem else next(iter(problem.slots), "")
     restarts = f", restarted {times(problem.restarts)}" if problem.restarts else ""
-    return f"{location}: {problem.text}{restarts}" if location else f"{problem.text}{restarts}"
+    return (
+        f"{location}: " + problem.text + f"{restarts}" if location else problem.text + f"{restarts}"
+    )

@@ -9,13 +9,14 @@ from collections.abc import Sequence
 import msgspec
 
 from skep.domain.base import ID_SHOWN, SECOND_NS
+from skep.domain.tasktext import Text
 
 NAMES_SHOWN = 6
 
 
-def printable(text: str) -> str:
+def printable(text: Text) -> str:
     """Replace control characters with spaces, so that untrusted text cannot move the cursor."""
-    return "".join(char if char.isprintable() else " " for char in text)
+    return "".join(char if char.isprintable() else " " for char in str(text))
 
 
 def short_id(object_id: str) -> str:

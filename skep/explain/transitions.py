@@ -13,6 +13,7 @@ from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
+from skep.domain.tasktext import Text
 from skep.explain import autoscale, canary
 from skep.explain.conditions import describe_status, omits_exit_code
 from skep.explain.memory import killed_text
@@ -97,7 +98,8 @@ def _describe_checks(old: TaskStatus, new: TaskStatus) -> list[str]:
     """Describe changes to the results of a task's readiness and leader checks."""
     phrases = []
     if new.is_unready and not old.is_unready:
-        phrases.append(describe_status(new) if new.reason is TaskReason.NOT_READY else "not ready")
+        is_explained = new.reason is TaskReason.NOT_READY
+        phrases.append(str(describe_status(new)) if is_explained else "not ready")
     elif new.is_available and old.is_unready and old.state is TaskState.RUNNING:
         phrases.append("ready again")
     if old.is_leader != new.is_leader:
@@ -111,7 +113,7 @@ def is_step(new: Task) -> bool:
     return new.is_wanted and not status.error and status.state in STARTING
 
 
-def _reason(task: Task) -> str:
+def _reason(task: Task) -> Text:
     """Return the error or exit code that explains a task's state, if any."""
     status = task.status
     if status.error:
@@ -187,7 +189,7 @@ def _describe_update(old: UpdateStatus | None, new: UpdateStatus | None) -> list
     if newly_failed:
         slots = ", ".join(map(str, newly_failed))
         return [_with_reason(f"slot {slots} failed during the update", new.reason)]
-    return [new.message] if old and new.message != old.message and new.message else []
+    return [str(new.message)] if old and new.message != old.message and new.message else []
 
 
 _STORAGE_ROLE_MESSAGES = {
@@ -273,5 +275,5 @@ def describe_file(old: Pairs | None, new: Pairs) -> list[str]:
     return ["labels changed"] if old is not None and old != new else []
 
 
-def _with_reason(text: str, reason: str) -> str:
+def _with_reason(text: str, reason: Text) -> str:
     return f"{text}: {reason}" if reason else text

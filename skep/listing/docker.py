@@ -21,6 +21,7 @@ from skep.domain.rows.objects import Config, Network, Object, Secret
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import Port
+from skep.domain.tasktext import reveal
 
 ENCRYPTED_OPTION = "encrypted"
 # Constant network fields specific to the Docker Engine API.
@@ -76,7 +77,9 @@ def update_status(update: UpdateStatus, budget_wait: str) -> dict[str, Any]:
     status = {
         "State": update.state.value,
         "StartedAt": timestamp(update.started_at_ns),
-        "Message": budget_wait if budget_wait and update.state.is_active else update.message,
+        "Message": budget_wait
+        if budget_wait and update.state.is_active
+        else reveal(update.message),
     }
     if update.finished_at_ns is not None:
         status["CompletedAt"] = timestamp(update.finished_at_ns)

@@ -167,7 +167,7 @@ class _TaskContext:
         return ", ".join(f"{name} {address}" for name, address in addresses.items())
 
     def error(self, task: Task) -> str:
-        return task.status.error or _lost_node_text(task, self.spec(task))
+        return str(task.status.error) or _lost_node_text(task, self.spec(task))
 
 
 def _columns(tasks: Sequence[Task], context: _TaskContext, *, no_trunc: bool) -> Fields[Task]:
@@ -277,4 +277,4 @@ def _diagnostic_message(task: Task) -> str:
     is_stuck = state in (TaskState.PREPARING, TaskState.STARTING)
     is_killed = state is TaskState.SHUTDOWN and task.status.exit_code == EXIT_KILLED
     is_early = state in (TaskState.NEW, TaskState.PENDING)
-    return message if is_stuck or is_killed or is_early or task.status.is_unready else ""
+    return str(message) if is_stuck or is_killed or is_early or task.status.is_unready else ""

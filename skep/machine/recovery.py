@@ -15,6 +15,7 @@ from skep.domain.rows.backups import (
     BackupDestination,
     BackupKind,
 )
+from skep.domain.tasktext import error_text, reveal
 from skep.errors import ErrorKind, Fatal, OperationError, Rejected
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.snapshot import Loader
@@ -53,11 +54,12 @@ async def fetch_database(first: Repository, at_ns: int | None, warn: Warn) -> tu
                 # A network error is no reason to settle for older data.
                 if isinstance(error, ResticError) and error.failure is not Failure.DAMAGED:
                     raise
-                warn(f"skipping the backup of {snapshot.time:%Y-%m-%d %H:%M:%S %z}: {error}")
+                time = f"{snapshot.time:%Y-%m-%d %H:%M:%S %z}"
+                warn(f"skipping the backup of {time}: {_describe(error)}")
     except ResticError as error:
         kind = ErrorKind.UNREACHABLE if error.failure is Failure.UNREACHABLE else ErrorKind.REFUSED
         hint = _HINTS.get(error.failure, "")
-        raise OperationError(f"nothing was restored: {error}{hint}", kind) from None
+        raise OperationError(f"nothing was restored: {_describe(error)}{hint}", kind) from None
     except (Rejected, Fatal) as error:
         raise OperationError(f"nothing was restored: {error}", ErrorKind.REFUSED) from None
     when = "" if at_ns is None else " from that time or earlier"
@@ -89,8 +91,8 @@ async def check_worker_access(database: Database, destination: BackupDestination
         # Any other error may affect only this volume, and its restore will report it.
         if error.failure is Failure.DENIED:
             raise OperationError(
-                f"nothing was restored: the worker credentials do not work ({error}); pass the "
-                "current credentials with --worker-credentials",
+                f"nothing was restored: the worker credentials do not work ({_describe(error)}); "
+                "pass the current credentials with --worker-credentials",
                 ErrorKind.REFUSED,
             ) from None
 
@@ -118,7 +120,7 @@ async def _list_snapshots(first: Repository, warn: Warn) -> list[tuple[Restic, S
     for path, skipped in errors.items():
         if not snapshots:
             raise skipped
-        warn(f"skipping repository {path}: {skipped}")
+        warn(f"skipping repository {path}: {_describe(skipped)}")
     return sorted(snapshots, key=lambda entry: entry[1].time_ns, reverse=True)
 
 
@@ -134,3 +136,8 @@ async def _read_database(restic: Restic, snapshot: Snapshot) -> Database:
     database = loader.finish(0)
     database.wall_ns = max(database.wall_ns, saved_at_ns)
     return database
+
+
+def _describe(error: Exception) -> str:
+    """Return an error with restic's output. The user has the recovery key, and may see it."""
+    return reveal(error_text(error))

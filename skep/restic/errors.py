@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 import re
 
+from skep.domain.tasktext import quote
+
 
 class Failure(enum.Enum):
     """The cause of a failed restic command."""
@@ -66,12 +68,12 @@ class ResticError(Exception):
 
     def __init__(self, failure: Failure, detail: str) -> None:
         summary = _SUMMARIES.get(failure)
-        super().__init__(f"{summary}: {detail}" if summary else detail)
+        super().__init__(f"{summary}: " + quote(detail) if summary else detail)
         self.failure = failure
         self.detail = detail
         self.summary = summary or detail
         """The message without restic's output, which may contain file names and addresses."""
-        self.output = detail if summary else ""
+        self.output = quote(detail) if summary else ""
 
 
 def classify(*lines: str) -> ResticError:

@@ -21,4 +21,4 @@ def decode_request(method: str, data: bytes) -> bytes:
 
 async def encode_response(method: str, data: bytes, pause: Callable[[], Awaitable[None]]) -> bytes:
     """Convert a MessagePack response to JSON. This is fast enough not to call `pause`."""
-    return msgspec.json.encode(codec.decode(METHODS[method].response, data))
+    return msgspec.json.encode(codec.decode_revealed(METHODS[method].response, data))

@@ -15,6 +15,7 @@ from skep.api.methods import METHODS
 from skep.domain.base import Struct, replace
 from skep.domain.messages.calls import METHOD as CALLS
 from skep.domain.messages.calls import Call, CallBatch, CallResponse, ResponseBatch, full_name
+from skep.domain.tasktext import may_contain_task_text, reveal_task_text
 from skep.errors import Code, Rejected
 from skep.rpc.errors import as_call_failure
 from skep.runtime.env import Stream
@@ -46,7 +47,7 @@ async def encode_response(method: str, data: bytes, pause: Pause) -> bytes:
     """Convert a MessagePack response to protobuf, calling `pause` between parts of a large one."""
     kind = METHODS[method].response
     if len(data) <= PART_BYTES:
-        return protobuf_convert.encode(codec.decode(kind, data))
+        return protobuf_convert.encode(codec.decode_revealed(kind, data))
     # Concatenating protobuf messages appends their lists.
     values = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
     lists = {
@@ -56,11 +57,13 @@ async def encode_response(method: str, data: bytes, pause: Pause) -> bytes:
         if issubclass(field.value_type, Struct)
     }
     rest = msgspec.msgpack.encode({**values, **{field.name: () for field in lists}})
-    output = bytearray(protobuf_convert.encode(codec.decode(kind, rest)))
+    output = bytearray(protobuf_convert.encode(codec.decode_revealed(kind, rest)))
     for field, items in lists.items():
         part, size_bytes = descriptors.message_type(kind)(), 0
         for item in items:
             value: Struct = msgspec.msgpack.decode(item, type=field.value_type)
+            if may_contain_task_text(bytes(item)):
+                value = reveal_task_text(value)
             getattr(part, field.name).append(protobuf_convert.to_wire(value))
             size_bytes += len(item)
             if size_bytes >= PART_BYTES:

@@ -21,6 +21,7 @@ from skep.discovery.local.home import Home
 from skep.discovery.resolve import resolve_access
 from skep.domain.base import Struct
 from skep.domain.messages.control import ListNodesResponse
+from skep.domain.tasktext import drop_task_text
 from skep.errors import OperationError, Rejected
 from skep.explain.text import json_file
 from skep.support import logs
@@ -49,7 +50,7 @@ class Bundle:
 
         try:
             addresses, identity = resolve_access(target)
-            caller = Caller(addresses, client_env(identity), CALL_DEADLINE_S)
+            caller = Caller(addresses, client_env(identity), CALL_DEADLINE_S, reveal_tasks=False)
             try:
                 self.state, missing = await read_state(caller)
             finally:
@@ -109,7 +110,7 @@ class Bundle:
         summary = {"created": now, "not_collected": self.missing, "daemons": self._daemons}
         files = {"summary.json": json_file({**summary, "machine": _describe_machine()})}
         for name, response in self.state.items():
-            files[f"state/{name}.json"] = json_file(redact(response, phrases))
+            files[f"state/{name}.json"] = json_file(redact(drop_task_text(response), phrases))
         for name, lines in self.logs.items():
             text = "".join(f"{redact_log_line(line, phrases)}\n" for line in lines)
             files[f"logs/{name}.log"] = text.encode()

@@ -140,7 +140,7 @@ def _build_task(
         revision=task.revision,
         created=viewmodels.to_seconds(task.created_at_ns),
         since=viewmodels.to_seconds(changed_at_ns),
-        error=status.error or describe_status(status),
+        error=str(status.error or describe_status(status)),
         exit_code=status.exit_code,
         has_terminal=viewmodels.has_process(task) and task.revision in permissions.exec_revisions,
         is_leader=task is leader,
@@ -220,7 +220,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
                 commit=releases.describe_commit(row),
                 message=row.message,
                 outcome=releases.describe_outcome(row),
-                failure=row.failure,
+                failure=str(row.failure),
                 is_present=row.number == current.revision,
                 can_return=row.number != current.revision and not permissions.denial_reason,
             )

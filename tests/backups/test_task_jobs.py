@@ -27,6 +27,7 @@ from tests.backups.node import version as version
 from tests.e2e.dockerbench import bench
 from tests.support.dockerd import Dockerd, dockerd
 from tests.support.s3 import S3Server
+from tests.support.tasktext import raises_revealed
 from tests.unit.worker.engine.process.adapters.harness import new_env, open_harness
 
 SAVE, LOAD = BackupAction.SAVE_DUMP, BackupAction.LOAD_DUMP
@@ -57,7 +58,7 @@ async def check_dumps(jobs: Jobs, s3: S3Server, file: str) -> None:
         ("echo half; kill -9 $$", "exited with code 137"),
         ("cat", "the dump is empty"),
     ):
-        with pytest.raises((Rejected, ResticError), match=message):
+        with raises_revealed((Rejected, ResticError), match=message):
             await jobs.run(SAVE, command)
     assert await Restic(jobs.repository).snapshots() == []
     snapshot_id = await jobs.run(SAVE, f"head -c 30000000 /dev/urandom | tee {file}")

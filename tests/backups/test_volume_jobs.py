@@ -27,6 +27,7 @@ from tests.backups.node import repository as repository
 from tests.backups.node import version as version
 from tests.support.local_cluster import eventually
 from tests.support.s3 import S3Server
+from tests.support.tasktext import raises_revealed
 
 NOBODY = 65534
 EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, 2
@@ -92,10 +93,10 @@ def test_rootless_agent(node: Node) -> None:
             target.restore(snapshot_id)
             assert describe_tree(target.volume) == before
         node.shell("touch owned-by-root")
-        with pytest.raises(Rejected, match="several owners"):
+        with raises_revealed(Rejected, match="several owners"):
             rootless.restore(node.save())
         rootless.shell("chmod 0 link")
-        with pytest.raises(ResticError, match=r"incomplete.*permission denied"):
+        with raises_revealed(ResticError, match=r"incomplete.*permission denied"):
             rootless.save()
 
 
@@ -106,17 +107,17 @@ def test_unsupported_files_and_targets_are_rejected(node: Node) -> None:
         ("mkfifo a; ln a b", "hard links to"),
     ):
         node.shell(script)
-        with pytest.raises(Rejected, match=message):
+        with raises_revealed(Rejected, match=message):
             node.save()
         node.shell("rm *")
     os.setxattr(node.volume, "user.a", b"b")
     snapshot_id = node.save()
     with mounted(node.volume, "-t", "ramfs", "skep-test"):
-        with pytest.raises(Rejected, match="extended attributes, which this node cannot set"):
+        with raises_revealed(Rejected, match="extended attributes, which this node cannot set"):
             node.restore(snapshot_id)
         assert os.listdir(node.volume) == []
     dump = asyncio.run(Restic(node.repository).save_stream(stream(b"a"), "dump"))
-    with pytest.raises(Rejected, match="not a backup of a volume's files"):
+    with raises_revealed(Rejected, match="not a backup of a volume's files"):
         node.restore(dump.snapshot_id)
 
 
@@ -129,16 +130,16 @@ def test_missing_or_redirected_volume_is_never_saved(node: Node, tmp_path: Path)
         {"expects_files": True},
         {"driver_options": pairs({"type": "none", "o": "bind", "device": str(tmp_path)})},
     ):
-        with pytest.raises(Rejected, match=r"does not exist|may not be mounted"):
+        with raises_revealed(Rejected, match=r"does not exist|may not be mounted"):
             node.save(**fields)
-    with pytest.raises(Rejected, match="mount its file system"):
+    with raises_revealed(Rejected, match="mount its file system"):
         node.run(BackupAction.STAGE, driver_options=pairs({"device": f"{tmp_path}/missing"}))
     (node.shared / "volumes").mkdir()
     (node.shared / "volumes/files").symlink_to(tmp_path)
-    with pytest.raises(Rejected, match="Not a directory"):
+    with raises_revealed(Rejected, match="Not a directory"):
         node.save(driver="shared")
     nested = mounted(node.volume / "a b", "-t", "tmpfs", "skep-test")
-    with nested, pytest.raises(Rejected, match="a file system is mounted at"):
+    with nested, raises_revealed(Rejected, match="a file system is mounted at"):
         node.save()
     assert asyncio.run(Restic(node.repository).snapshots()) == []
 
@@ -163,9 +164,9 @@ def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
         node.volume.mkdir()
         node.shell("head -c 7000000 /dev/urandom >file")
         before, snapshot_id = describe_tree(node.volume), node.save()
-        with pytest.raises(Rejected, match=r"not enough space.* required.*--no-retain"):
+        with raises_revealed(Rejected, match=r"not enough space.* required.*--no-retain"):
             node.restore(snapshot_id)
-        with pytest.raises(Rejected, match="it already has files"):
+        with raises_revealed(Rejected, match="it already has files"):
             node.restore(snapshot_id, requires_empty=True)
         assert describe_tree(node.volume) == before
         assert os.listdir(node.volume.parent) == ["files"]
@@ -177,7 +178,7 @@ def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
     pack.write_bytes(bytes(8) + pack.read_bytes()[8:])
     with pytest.raises(ResticError, match="damaged"):
         node.restore(snapshot_id)
-    with pytest.raises(Rejected, match="no files are staged"):
+    with raises_revealed(Rejected, match="no files are staged"):
         node.run(BackupAction.SWAP)
 
 
@@ -306,5 +307,5 @@ def test_files_that_dumps_stand_for_are_omitted(node: Node) -> None:
     assert os.listdir(node.volume / "p[g]*") == ["app"]
 
     node.shell("ln -s pgx link")
-    with pytest.raises(Rejected, match="symbolic link"):
+    with raises_revealed(Rejected, match="symbolic link"):
         node.save(emptied_paths=("link",))

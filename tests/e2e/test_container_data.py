@@ -20,6 +20,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.tasktext import reveal
 from skep.identity import certificates
 from tests.support.commands import Commands
 from tests.support.dockerd import Dockerd, busybox_files, dockerd
@@ -290,7 +291,7 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
 
     def errors(service: str) -> str:
         tasks = site.cluster.sdk.tasks.list(service=service, all=True)
-        return " ".join(task.status.error for task in tasks)
+        return " ".join(reveal(task.status.error) for task in tasks)
 
     touch = ("touch", "/data/marker")
     with sync.connect(addresses, identity=str(identity)) as anna:

@@ -32,6 +32,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import FileReference, SecretSpec
+from skep.domain.tasktext import reveal
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.images import BUSYBOX as BUSYBOX_FILE
@@ -353,7 +354,7 @@ def test_full_disk_is_reported_and_reclaimed(yard: FaultCluster) -> None:
     status = yard.failed_tasks(hog)[0].status
     assert (status.state, status.exit_code) == (TaskState.FAILED, 1)
     # The error comes from the container's logs, unless there was no space to write them.
-    assert re.search("node's disk( or a volume)? is full", status.error)
+    assert re.search("node's disk( or a volume)? is full", reveal(status.error))
     with served(Registry()) as registry:
         image = registry.put("team/late", "1", make_image({"big": os.urandom(2_000_000)}))
         late = yard.create(yard.spec("late", image))

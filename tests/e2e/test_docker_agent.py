@@ -17,6 +17,7 @@ from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.storage import FileReference
+from skep.domain.tasktext import reveal
 from skep.runtime.disk import RealDisk
 from skep.worker.adapters import description
 from skep.worker.adapters.description import docker_notes, watch_docker
@@ -84,7 +85,8 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             assert "missing" not in notes["docker.runtime"]
             await until("t3 failed", lambda: leader.state("t3") is TaskState.FAILED)
             status = leader.stored[TaskId("t3")]
-            assert status.error == 'executable "/nosuch" not found in the image (exit code 127)'
+            error = reveal(status.error)
+            assert error == 'executable "/nosuch" not found in the image (exit code 127)'
 
             ids = [docker.inspect(name)["Id"] for name in ("web.1.t1", "web.2.t2")]
             agent.stop(signal.SIGKILL)
@@ -94,7 +96,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             docker.call("DELETE", "/containers/web.2.t2?force=1")
             await until("t2 failed", lambda: leader.state("t2") is TaskState.FAILED)
             assert leader.stored[TaskId("t2")].exit_code == 137
-            assert leader.stored[TaskId("t2")].error.startswith("task: non-zero exit (137)")
+            assert reveal(leader.stored[TaskId("t2")].error).startswith("task: non-zero exit (137)")
             assert docker.inspect("web.1.t1")["Id"] == ids[0]
             assert leader.state("t1") is TaskState.RUNNING
 

@@ -31,6 +31,7 @@ from skep.domain.spec.service import HealthCheck, Resources
 from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.domain.system_users import ROUTER_UID
+from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
 from skep.worker.engine.core.check_output import NotExecutable
@@ -321,7 +322,7 @@ def test_out_of_memory_is_reported(tmp_path: Path, docker: Dockerd) -> None:
         exit_ = await bench.wait_for_exit("t1")
         assert exit_.exit_code == 137
         # A busy engine may miss the OOM event, in which case the reason is reported as probable.
-        assert exit_.reason.endswith("out of memory: its limit is 16777216 bytes (OOM)")
+        assert reveal(exit_.reason).endswith("out of memory: its limit is 16777216 bytes (OOM)")
 
     on_bench(tmp_path, docker, body)
 

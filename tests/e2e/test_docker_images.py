@@ -28,6 +28,7 @@ from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Resources
+from skep.domain.tasktext import reveal
 from skep.explain.conditions import describe_status
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Stream
@@ -73,7 +74,7 @@ def as_assigned(original: Assignment) -> Assignment:
 
 def message(leader: FakeLeader) -> str:
     status = leader.stored.get(T1)
-    return describe_status(status) if status else ""
+    return reveal(describe_status(status)) if status else ""
 
 
 def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Dockerd) -> None:

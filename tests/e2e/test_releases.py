@@ -33,6 +33,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.tasktext import reveal
 from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.process
@@ -270,7 +271,7 @@ class ReleaseResult:
     @property
     def message(self) -> str:
         """The update's status message."""
-        return "" if self.service.update is None else self.service.update.message
+        return "" if self.service.update is None else reveal(self.service.update.message)
 
     def serving_now(self) -> list[Task]:
         """Return the tasks that are serving at the end."""

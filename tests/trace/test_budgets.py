@@ -22,6 +22,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.manager.workloads.nodes.core.nodes import remove_node
 from skep.manager.workloads.resources.core.status import service_view
@@ -82,7 +83,7 @@ def test_update_waits_for_a_lost_node_without_a_deadline(lost: str) -> None:
     assert (revisions(stage), state(stage)) == ([1, 1], UpdateState.UPDATING)
     problem = service_view(stage.store.tables, stage.service("db")).problems[0]
     assert f"{lost} is unavailable (node {node} is down)" in problem.text
-    assert problem.text.endswith("skep service update --ignore-budget db")
+    assert reveal(problem.text).endswith("skep service update --ignore-budget db")
     stage.register(node)
     assert run_for(stage, 10) == 2
     assert (revisions(stage), state(stage)) == ([2, 2, 2], UpdateState.COMPLETED)

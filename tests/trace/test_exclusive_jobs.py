@@ -21,6 +21,7 @@ from skep.domain.spec.service import (
     ServiceMode,
     ServiceSpec,
 )
+from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.explain.jobs import diagnose, progress_text
 from skep.explain.services import DiagnosisInput, lines
@@ -207,7 +208,7 @@ def test_stopping_tasks_manually_lets_next_run_start(stage: Stage) -> None:
         stage.restart_task(task.id)
         stage.run()
     assert states(stage) == [(1, "failed"), (2, "running")]
-    assert runs(stage)[0].message.startswith("slot 0 failed: ")
+    assert reveal(runs(stage)[0].message).startswith("slot 0 failed: ")
 
 
 # Lost nodes

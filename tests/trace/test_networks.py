@@ -25,6 +25,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.tasktext import reveal
 from skep.errors import CallError, Rejected
 from skep.explain.state import problems
 from skep.manager.database.reconciler.index import LiveIndex
@@ -135,7 +136,7 @@ def test_network_reports_exhausted_pool_and_gets_next_free_subnet() -> None:
     )
     waiting = stage.task("web.1")
     assert waiting.status.state is TaskState.NEW
-    assert waiting.status.error.startswith("network b has no addresses yet: no /24 subnet")
+    assert reveal(waiting.status.error).startswith("network b has no addresses yet: no /24 subnet")
     stage.remove_network("a")
     stage.run()
     assert (row(stage, "b").subnet, row(stage, "b").message) == ("10.3.1.0/24", "")
@@ -349,7 +350,7 @@ def test_networks_share_small_pool() -> None:
     stage.run()
     assert len(row(stage).subnets) == SUBNETS_LIMIT
     errors = {task.status.error for task in stage.tasks() if task.status.error}
-    assert [error.partition(", and ")[2] for error in errors] == [
+    assert [reveal(error).partition(", and ")[2] for error in errors] == [
         "no subnet is available in 10.3.0.0/24: remove unused networks"
     ]
 
@@ -421,7 +422,7 @@ def test_task_keeps_addresses_until_it_exits() -> None:
     # The tasks are stopping, and their replacements are waiting.
     assert set(addresses(stage)) == allocated
     new = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
-    assert {task.status.error.partition(":")[0] for task in new} == {
+    assert {reveal(task.status.error).partition(":")[0] for task in new} == {
         "network back has no free address"
     }
     stage.run()

@@ -32,6 +32,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.domain.stackhistory import default_rollback_target
 from skep.domain.stackstatus import evaluate
+from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
 from skep.explain.stacks import status_line
@@ -392,7 +393,7 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     deploy(running, db(CRASHING), service("web", 2))
     assert specified(running) == {"db": CRASHING, "web": 1}
     assert update(running).state is UpdateState.ROLLBACK_COMPLETED
-    assert update(running).message.endswith("; db is down")
+    assert reveal(update(running).message).endswith("; db is down")
     assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
     tables = running.store.tables
     view = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
@@ -419,7 +420,7 @@ def test_with_nothing_to_restore_the_update_pauses(running: Stage) -> None:
 def test_a_database_with_a_serving_replica_is_not_reported_down(stage: Stage) -> None:
     deploy(stage, db(1, replicas=2))
     deploy(stage, db(CRASHING, replicas=2))
-    assert update(stage).message.endswith("db failed, with 1 task still running")
+    assert reveal(update(stage).message).endswith("db failed, with 1 task still running")
 
 
 def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(running: Stage) -> None:

@@ -23,6 +23,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.orchestrator.core.snapshot import STOP_MARGIN_NS
@@ -353,7 +354,9 @@ def test_failing_rollback_pauses(stage: Stage) -> None:
         stage.run()
     status = status_of(stage)
     assert status.state is UpdateState.ROLLBACK_PAUSED
-    assert status.message.startswith("rollback paused due to failure or early termination of task")
+    assert reveal(status.message).startswith(
+        "rollback paused due to failure or early termination of task"
+    )
     # The old revision is restarted according to its policy, and an operator can intervene.
     stage.advance(60.0)
     stage.run()
@@ -605,7 +608,7 @@ def test_unhealthy_task_fails_update_even_if_slow_to_stop(stage: Stage) -> None:
             stage.settle()
         stage.advance(0.5)
     assert status_of(stage).state is UpdateState.PAUSED
-    assert status_of(stage).message.endswith(": gone sick")
+    assert reveal(status_of(stage).message).endswith(": gone sick")
 
 
 def running_desired_revisions(stage: Stage) -> list[int]:

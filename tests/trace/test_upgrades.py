@@ -12,6 +12,7 @@ from skep.domain.rows.nodes import RELEASE_ATTRIBUTE
 from skep.domain.rows.objects import UnlockKey
 from skep.domain.rows.operations import Operation, OperationPhase, OperationPriority
 from skep.domain.rows.upgrades import Upgrade, UpgradeNodesRequest, UpgradePackage
+from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.explain.operations import describe_status
 from skep.manager.operations import transitions
@@ -161,7 +162,7 @@ def test_locked_manager_delays_the_upgrade_but_no_backup(machines: Machines, key
     assert ("run 'skep unlock'" in describe_status(machines.run(4, ["n2"]))) is bool(key)
     assert is_granted(machines.stage, use_node(machines.stage, "n2", OperationPriority.PROTECTIVE))
     error = machines.run(TIMEOUT_S, ["n2"]).error
-    assert error.startswith("n2 did not report 2.0.0 within 20 s")
+    assert reveal(error).startswith("n2 did not report 2.0.0 within 20 s")
     assert ("run 'skep unlock'" in error) is bool(key)
 
 

@@ -18,6 +18,7 @@ from skep.cli.errors import Exit
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import STEP_S, HistoryScope
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
+from skep.domain.tasktext import reveal
 from tests.support.local_cluster import eventually, kill_pid
 from tests.support.traefik import find_traefik
 from tests.traffic.faulty import STREAM_S
@@ -64,9 +65,9 @@ def bad_canary(fault: str, timeout_s: float, verdict: str, site: Site, name: str
         code, output = shop.deploy("2", fault)
     status = shop.wait_for_verdict()
     assert status.phase is CanaryPhase.ABORTED
-    assert re.search(verdict, status.verdict), status.verdict
+    assert re.search(verdict, reveal(status.verdict)), status.verdict
     assert code != 0
-    assert status.verdict in " ".join(output.split())
+    assert reveal(status.verdict) in " ".join(output.split())
     assert {shop.get().version for _ in range(40)} == {"1"}
     if fault == "refusing":
         # The retry hides every failure from clients.
@@ -215,7 +216,7 @@ def test_verdicts_survive_a_new_leader_and_a_router_restart_in_each_step(site: S
             site.cluster.start(leader)
             status = shop.wait_for_verdict()
             assert status.phase is CanaryPhase.ABORTED
-            assert re.search(FAILED, status.verdict), status.verdict
+            assert re.search(FAILED, reveal(status.verdict)), status.verdict
         status = good.wait_for_verdict()
     assert status.phase is CanaryPhase.PROMOTED, status.verdict
 

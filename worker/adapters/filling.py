@@ -14,6 +14,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from skep.domain.messages.execution import VolumeAction, VolumeJob
+from skep.domain.tasktext import Text
 from skep.errors import Retryable
 from skep.runtime.confinement.grant import DATA, SOURCE, Grant, confine
 from skep.runtime.env import Env
@@ -94,7 +95,7 @@ class ConfinedFiller:
         output, error = await self._run(name, (script, "sh", *_arguments(volume)), CHECK_DEADLINE_S)
         return not error and _is_populated(output.splitlines())
 
-    async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
+    async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> Text:
         copy_script = f"staging={self._staging}{_COPY_SCRIPT}"
         tool = confine(Grant(writes_volume=True, source="/proc/self/fd/8"), "sh", "-c", copy_script)
         script = _mount_script(subpath) + 'shift 4\nexec "$@"'
@@ -111,7 +112,7 @@ class ConfinedFiller:
                 pass  # Mounting the volume reports the cause.
         return (await self._run(name, args, COPY_DEADLINE_S))[1]
 
-    async def _run(self, name: str, args: tuple[str, ...], deadline_s: float) -> tuple[str, str]:
+    async def _run(self, name: str, args: tuple[str, ...], deadline_s: float) -> tuple[str, Text]:
         """Run a script in a new mount namespace, and return its output and error message.
 
         The error message is "" on success.
@@ -155,7 +156,7 @@ def _is_populated(names: Collection[str]) -> bool:
     return bool(names) and not any(name.startswith(STAGING_PREFIX) for name in names)
 
 
-async def _read_result(process: VolumeProcess) -> tuple[str, str]:
+async def _read_result(process: VolumeProcess) -> tuple[str, Text]:
     output = b""
     while (part := await process.receive()).data:
         output += part.data

@@ -11,14 +11,15 @@ import asyncio
 import contextlib
 import functools
 import os
+import shlex
 from pathlib import Path
-from shlex import join, quote
 from typing import TYPE_CHECKING
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.execution import ExecSpec, QueueJob
 from skep.domain.messages.logs import LogStream
 from skep.domain.system_users import FETCH_UID
+from skep.domain.tasktext import quote
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.runtime.privileges import limit_capabilities
@@ -81,8 +82,8 @@ class QueueReader:
 
     async def _start_in(self, network: ContainerNetwork, spec: ExecSpec) -> ProcessExecution:
         tools = self._processes.tools
-        steps = [f"echo 0 >{quote(network.cgroup)}/cgroup.procs"] if network.cgroup else []
-        steps += [join((tools.mount, "--bind", "--", *paths)) for paths in network.files]
+        steps = [f"echo 0 >{shlex.quote(network.cgroup)}/cgroup.procs"] if network.cgroup else []
+        steps += [shlex.join((tools.mount, "--bind", "--", *paths)) for paths in network.files]
         argv = (
             *(tools.nsenter, f"--net={network.namespace}", "--"),
             *(tools.unshare, "--mount", "--propagation", "private", "--"),
@@ -123,4 +124,4 @@ async def _collect(execution: Execution) -> bytes:
             return bytes(stdout)
         if output.exit_code is not None:
             text = (stderr or stdout)[-ERROR_LIMIT_BYTES:].decode(errors="replace").strip()
-            raise Rejected(f"{text or 'failed'} (exit code {output.exit_code})")
+            raise Rejected((quote(text) or "failed") + f" (exit code {output.exit_code})")

@@ -11,11 +11,13 @@ from skep.domain.messages.session import NodeDirective, VolumeDeleted
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.storage import MountKind
+from skep.domain.tasktext import Text
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.core.agent import AgentCore
+from skep.worker.engine.core.causes import quote_error
 
 log = logging.getLogger(__name__)
 
@@ -87,12 +89,12 @@ class VolumeRemovals:
             self._deleted.add(_deletion_report(volume))
             self._report(_deletion_report(volume))
             return
-        problem = self._in_use_reason(volume.name)
+        problem: Text = self._in_use_reason(volume.name)
         if not problem:
             try:
                 await self._remove(volume)
             except (Rejected, Retryable, OSError) as error:
-                problem = str(error)
+                problem = quote_error(error)
         if not problem:
             log.info("volume=%s data deleted", volume.name)
             self._deleted.add(_deletion_report(volume))

@@ -37,6 +37,7 @@ from skep.worker.backups.adapters.mounts import reject_nested_mounts
 from skep.worker.backups.adapters.retained import has_files
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.streams import Streams
@@ -144,7 +145,8 @@ class VolumeTransfers:
                 result = ExecOutput(exit_code=0)
             except (Rejected, Retryable, CallError, StreamBroken, OSError) as error:
                 is_transient = isinstance(error, Retryable | CallError | StreamBroken)
-                result = ExecOutput(problem=f"volume {job.name}: {error}", is_partial=is_transient)
+                problem = f"volume {job.name}: " + quote_error(error)
+                result = ExecOutput(problem=problem, is_partial=is_transient)
             finally:
                 reports.put_nowait(result)
 

@@ -24,6 +24,7 @@ from skep.domain.messages.logs import LogStream
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL
+from skep.domain.tasktext import quote
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.confinement.grant import Grant, confine
@@ -274,8 +275,8 @@ class VolumeProcess:
         if code == 0 or (code == TAR_FILE_CHANGED and self._job.action is VolumeAction.EXPORT):
             return ExecOutput(exit_code=code)
         # Use the first line: tar's last line only refers to previous errors.
-        reasons = errors.strip().splitlines()[:1] or [f"exit code {code}"]
-        return ExecOutput(problem=f"volume {self._job.name}: {reasons[0]}")
+        reason = quote(errors.strip().partition("\n")[0]) or f"exit code {code}"
+        return ExecOutput(problem=f"volume {self._job.name}: " + reason)
 
     async def close(self) -> None:
         if not self._exited.is_set():

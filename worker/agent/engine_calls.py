@@ -11,16 +11,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shlex
+import traceback
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from skep.domain.messages.session import Assignment
+from skep.domain.tasktext import error_text, quote
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.copies.tracker import CopyBlocked, CopyTracker
 from skep.worker.core.calls import CHECK_CALLS, TERMINATING_CALLS
+from skep.worker.core.checks import CHECK_NAMES
 from skep.worker.core.events import (
     Call,
     CallBlocked,
@@ -35,15 +37,15 @@ from skep.worker.core.health import builtin_equivalent
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
 from skep.worker.core.stopping import has_deployer_hooks, policy_of
 from skep.worker.engine.adapters.pacing import AgentTime
-from skep.worker.engine.core.causes import cause_of
+from skep.worker.engine.core.causes import cause_of, quote_error
+from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
 from skep.worker.requests.exec import CheckVolumes
 
 log = logging.getLogger(__name__)
 
-# Long enough to identify a hook in an error message.
-COMMAND_LIMIT = 60
+_SUMMARIES = dict.fromkeys((Call.PREPARE, Call.START), "the task could not be started")
 
 Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
 
@@ -107,18 +109,18 @@ class EngineCalls:
         self.time.meter_output(effect.assignment.principal)
         event: TaskEvent
         try:
-            event = CallSucceeded(task_id, call, await self._call(effect))
+            event = _as_event(effect, await self._call(effect))
         except CopyBlocked as error:
             event = CallBlocked(task_id, call, str(error)[:ERROR_LIMIT])
         except (Rejected, Retryable, OSError) as error:
             is_retryable = not isinstance(error, Rejected)
-            event = CallFailed(
-                task_id, call, str(error)[:ERROR_LIMIT], is_retryable, cause_of(error)
-            )
+            reason = quote_error(error, _SUMMARIES.get(call, f"{call.value} failed"))
+            event = CallFailed(task_id, call, reason[:ERROR_LIMIT], is_retryable, cause_of(error))
         except Exception as error:
-            # A bug triggered by one task must not crash the agent.
-            log.exception("task=%s call=%s crashed", task_id, call.value)
-            message = f"internal error: {type(error).__name__}: {error}"
+            # A bug triggered by one task must not crash the agent. Its message may quote the task.
+            name, frames = type(error).__name__, "".join(traceback.format_tb(error.__traceback__))
+            log.error("task=%s call=%s crashed why=%s\n%s", task_id, call.value, name, frames)
+            message = f"internal error: {name}: " + quote(error_text(error))
             # A bug in running a check is not a failure of the task.
             event = CallFailed(task_id, call, message[:ERROR_LIMIT], call in CHECK_CALLS)
         await self.env.turn()
@@ -190,8 +192,10 @@ class EngineCalls:
             await self.check_volumes(assignment.task.id)
         limit = limit_s(call, assignment)
         deadline = self.env.now() + limit
-        for number, hook in enumerate(hooks_at(call, assignment)):
-            label = f"{KEYS[call]} {shlex.join(hook.command)[:COMMAND_LIMIT]!r}"
+        hooks = hooks_at(call, assignment)
+        for number, hook in enumerate(hooks):
+            # Viewers can read the error, but not the command.
+            label = f"{KEYS[call]} hook {number + 1}" if len(hooks) > 1 else KEYS[call]
             run = HookRun(
                 name=f"{KEYS[call]}.{number}",
                 hook=hook,
@@ -208,7 +212,7 @@ class EngineCalls:
             except TimeoutError:
                 raise Rejected(f"{label} timed out after {limit:g} s") from None
             if error:
-                raise Rejected(f"{label} failed: {error}")
+                raise Rejected(f"{label} failed: " + quote(error))
 
     def _report_progress(self, assignment: Assignment, progress: str) -> None:
         """Report preparation progress, unless the previous report is still pending."""
@@ -227,3 +231,16 @@ class EngineCalls:
             raise Rejected(
                 f"engine {name!r} not found on this node; available engines: {available}"
             )
+
+
+def _as_event(
+    effect: StartCall, result: Prepared | Started | Exit | Healthy | str | None
+) -> CallSucceeded | CallFailed:
+    """Return the event for a call's result. A string is the output of a failed check."""
+    task_id, call = effect.assignment.task.id, effect.call
+    if not isinstance(result, str):
+        return CallSucceeded(task_id, call, result)
+    output = quote(str(result), f"{CHECK_NAMES[call]} check failed")
+    if isinstance(result, NotExecutable):
+        return CallFailed(task_id, call, output, is_retryable=False, is_not_executable=True)
+    return CallSucceeded(task_id, call, output)

@@ -20,6 +20,7 @@ from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import HealthCheck
+from skep.domain.tasktext import Text
 from skep.runtime.backoff import backoff_delay
 from skep.worker.core.events import Call
 from skep.worker.core.final_status import summarize_output
@@ -40,7 +41,7 @@ INITIAL_REPORT_DELAY_S = 2.0
 MAX_REPORT_DELAY_S = 300.0
 # A leader claim is withdrawn if the engine has been unable to run the check for this long.
 UNCONFIRMED_CLAIM_S = 10.0
-_NAMES = {Call.PROBE: "health", Call.READY_PROBE: "readiness", Call.LEADER_PROBE: "leader"}
+CHECK_NAMES = {Call.PROBE: "health", Call.READY_PROBE: "readiness", Call.LEADER_PROBE: "leader"}
 
 
 class ConditionTracker:
@@ -67,7 +68,7 @@ class ConditionTracker:
         limit_s = min(interval_ns, self.check.start_interval_ns) / SECOND_NS
         return min(max(now - self._started_at, FIRST_CHECK_DELAY_S), limit_s)
 
-    def record_result(self, output: str | None) -> None:
+    def record_result(self, output: Text | None) -> None:
         """Record the result of the latest check: its output on failure, or None on success."""
         self._failures = 0 if output is None else self._failures + 1
         if output is None:
@@ -86,8 +87,8 @@ class TaskChecks:
         self._ready: ConditionTracker | None = None
         self._leader: ConditionTracker | None = None
         self._leader_checked_at = 0.0
-        self._ready_output: str | None = None
-        self._errors: dict[Call, str] = {}
+        self._ready_output: Text | None = None
+        self._errors: dict[Call, Text] = {}
         self._reports = 0
         self._next_report_at = -math.inf
 
@@ -149,7 +150,7 @@ class TaskChecks:
         return replace(status, start_bound_ns=max(bounds_ns, default=0))
 
     def record_result(
-        self, call: Call, output: str | None, status: TaskStatus, now: float
+        self, call: Call, output: Text | None, status: TaskStatus, now: float
     ) -> TaskStatus:
         """Record a check's output on failure, or None on success, and return the new status."""
         self._errors.pop(call, None)
@@ -166,14 +167,14 @@ class TaskChecks:
         return self._with_readiness(status, now) if status.is_healthy else status
 
     def record_no_result(
-        self, call: Call, reason: str, status: TaskStatus, now: float
+        self, call: Call, reason: Text, status: TaskStatus, now: float
     ) -> TaskStatus:
         """Record that the engine could not run a check, and return the task's new status.
 
         This does not imply that the task is unhealthy or not ready.
         """
         # Only the first error is reported, because errors often contain varying IDs.
-        error = f"{_NAMES[call]} check could not be started: {summarize_output(reason)}"
+        error = f"{CHECK_NAMES[call]} check could not be started: " + summarize_output(reason)
         self._errors.setdefault(call, error)
         status = self._with_errors(status)
         is_unconfirmed = now - self._leader_checked_at >= UNCONFIRMED_CLAIM_S
@@ -197,7 +198,7 @@ class TaskChecks:
         return replace(status, check_error=error)
 
     def _record_health(
-        self, health: HealthTracker, output: str | None, status: TaskStatus, now: float
+        self, health: HealthTracker, output: Text | None, status: TaskStatus, now: float
     ) -> TaskStatus:
         verdict, summary = health.record_result(output, now), summarize_output(output or "")
         if verdict is Verdict.UNHEALTHY:

@@ -14,6 +14,7 @@ from skep.domain.messages.session import Assignment, AssignmentSet, LeaderMessag
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import HealthCheck
+from skep.domain.tasktext import Text
 from skep.worker.core.state import Change
 from skep.worker.engine.protocol import Exit, Healthy, Prepared, Started
 
@@ -64,7 +65,7 @@ class CallSucceeded:
 
     task_id: TaskId
     call: Call
-    result: Prepared | Started | Exit | Healthy | str | None = None
+    result: Prepared | Started | Exit | Healthy | Text | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +74,11 @@ class CallFailed:
 
     task_id: TaskId
     call: Call
-    reason: str
+    reason: Text
     is_retryable: bool
     cause: Cause | None = None
+    is_not_executable: bool = False
+    """Whether the executable of a check is missing or unusable."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 
 from skep.domain.rows.problems import Cause, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, order
-from skep.worker.engine.core.causes import last_line
+from skep.domain.tasktext import Text, edit_text
+from skep.worker.engine.core.causes import last_line, quote_with_cause
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_signal
 from skep.worker.engine.protocol import Exit
 
@@ -40,7 +41,7 @@ class Stop:
     """A task shutdown in progress. `error` is reported if a task failure triggered it."""
 
     cause: StopCause
-    error: str = ""
+    error: Text = ""
     error_cause: Cause | None = None
 
 
@@ -51,7 +52,7 @@ class FinalStatus:
     state: TaskState
     why: str
     reason: TaskReason = TaskReason.NONE
-    error: str = ""
+    error: Text = ""
     exit_code: int | None = None
     cause: Cause | None = None
 
@@ -60,7 +61,7 @@ NEVER_STARTED = FinalStatus(TaskState.SHUTDOWN, "stop requested", TaskReason.NEV
 
 
 def final_status(
-    state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str, *, is_overdue: bool
+    state: TaskState, stop: Stop | None, exit_: Exit | None, lost: Text, *, is_overdue: bool
 ) -> FinalStatus:
     """Return the final status of a task that is in `state` when its last process exits.
 
@@ -82,7 +83,7 @@ def final_status(
     why, error = "process exited", describe_exit(exit_)
     if state is TaskState.STARTING:
         why = "exited before becoming healthy"
-        error = f"{why}: {error}"
+        error = f"{why}: " + error
     elif code == 0 and not exit_.is_interrupted:
         return FinalStatus(TaskState.COMPLETE, why, TaskReason.FINISHED, exit_code=0)
     return FinalStatus(TaskState.FAILED, why, error=error, exit_code=code, cause=exit_.cause)
@@ -101,18 +102,22 @@ def _after_failure(stop: Stop, code: int | None) -> FinalStatus:
     return FinalStatus(TaskState.FAILED, why, TaskReason.ABORTED, stop.error, code, cause)
 
 
-def summarize_output(output: str) -> str:
+def summarize_output(output: Text) -> Text:
     """Summarize a failed health check's output in one line.
 
     Uses the last line, which is where a traceback has its error.
     """
-    summary = last_line(output)
-    return summary if len(summary) <= SUMMARY_LIMIT else f"{summary[: SUMMARY_LIMIT - 1]}…"
+    return edit_text(output, _shorten)
 
 
-def describe_exit(exit_: Exit) -> str:
+def _shorten(output: str) -> str:
+    line = last_line(output)
+    return line if len(line) <= SUMMARY_LIMIT else f"{line[: SUMMARY_LIMIT - 1]}…"
+
+
+def describe_exit(exit_: Exit) -> Text:
     """Describe an exit using Docker Swarm's wording, followed by any other details."""
     code = exit_.exit_code
     text = f"task: non-zero exit ({code})" if code else "exit code 0"
-    details = exit_.reason or describe_signal(code)
-    return f"{text}: {details}"[:ERROR_LIMIT] if details else text
+    details = quote_with_cause(exit_.reason, exit_.cause) or describe_signal(code)
+    return (f"{text}: " + details)[:ERROR_LIMIT] if details else text

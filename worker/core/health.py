@@ -28,6 +28,7 @@ from skep.domain.ingress import PING_PROBE, has_default_check
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HealthCheck
+from skep.domain.tasktext import Text
 from skep.runtime.backoff import backoff_delay
 from skep.worker.engine.protocol import Started
 
@@ -149,7 +150,7 @@ class HealthTracker:
         """Return whether the task has been starting long enough to report failed checks."""
         return not self._is_started and now - self._started_at >= SLOW_START_S
 
-    def record_result(self, output: str | None, now: float) -> Verdict:
+    def record_result(self, output: Text | None, now: float) -> Verdict:
         """Record the result of the latest check: its output on failure, or None on success."""
         if output is None:
             self._is_started = True

@@ -7,6 +7,7 @@ import re
 
 import msgspec
 
+from skep.domain.tasktext import quote
 from skep.errors import Rejected
 
 _NUMBER = re.compile(r"[0-9]{1,15}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?")
@@ -22,7 +23,7 @@ def parse_length(output: bytes, field: str) -> int:
     text = (_select(output, field) if field else output.decode(errors="replace")).strip()
     if not _NUMBER.fullmatch(text) or float(text) > _LENGTH_LIMIT:
         advice = "; select one with 'field'" if text.startswith(("{", "[")) else ""
-        raise Rejected(f"expected a non-negative number, got {text[:60]!r}{advice}")
+        raise Rejected("expected a non-negative number, got " + quote(repr(text[:60])) + advice)
     return math.ceil(float(text))
 
 
@@ -33,6 +34,7 @@ def _select(output: bytes, field: str) -> str:
             value = value[int(name) if isinstance(value, list) else name]
         return value if isinstance(value, str) else msgspec.json.encode(value).decode()
     except (msgspec.DecodeError, RecursionError):
-        raise Rejected(f"expected JSON, got {output[:60].decode(errors='replace')!r}") from None
+        start = output[:60].decode(errors="replace")
+        raise Rejected("expected JSON, got " + quote(repr(start))) from None
     except (LookupError, TypeError, ValueError):
         raise Rejected(f"the JSON output has no field {field[:60]!r}") from None

@@ -26,6 +26,7 @@ from skep.domain.rows.states import (
     desired_order,
     order,
 )
+from skep.domain.tasktext import Text, join_text
 from skep.worker.core import addresses, copies, stopping
 from skep.worker.core.calls import CHECK_CALLS, Calls
 from skep.worker.core.checks import TaskChecks
@@ -56,7 +57,6 @@ from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
 from skep.worker.engine.core.causes import classify_health_failure
-from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Prepared, Started
 
 _STOP_CAUSE_BY_CALL = {
@@ -114,7 +114,7 @@ class TaskMachine:
         self._exit: Exit | None = None
         self._program: Started | None = None
         self._hooks_done: set[Call] = set()
-        self._warning = ""
+        self._warning: Text = ""
         self._checks = TaskChecks()
         self._calls = Calls()
         self._effects: list[TaskEffect] = []
@@ -181,8 +181,9 @@ class TaskMachine:
                 self._exit = exit_
                 if not self.is_finished and Call.STOP not in self._calls.busy:
                     self._handle_exit(at, exit_)
-            case CallSucceeded(_, call, str() | Healthy() | None as result) if call in CHECK_CALLS:
+            case CallSucceeded(_, call, result) if call in CHECK_CALLS:
                 self._calls.record_success(call)
+                assert not isinstance(result, Prepared | Started | Exit), call
                 self._probed(at, call, result)
             case CallSucceeded(_, call, result):
                 self._succeeded(at, call, result)
@@ -395,7 +396,8 @@ class TaskMachine:
         self._calls.busy.discard(call)
         self._trace(at, f"{call.value} failed: {reason}")
         if call in CHECK_CALLS:
-            if is_retryable:
+            # A check that has never passed fails instead, as waiting would only stall a rollout.
+            if is_retryable or (failure.is_not_executable and self._checks.has_passed(call)):
                 self._check_not_started(at, call, reason)
             else:
                 self._probed(at, call, reason)
@@ -411,7 +413,7 @@ class TaskMachine:
             self._schedule(at, call, delay_s)
             return
         error = (
-            f"{reason} (tried {self._calls.failure_count(call)} times)" if is_retryable else reason
+            reason + f" (tried {self._calls.failure_count(call)} times)" if is_retryable else reason
         )
         if call is Call.WAIT:
             self._handle_exit(at, None, lost=error)
@@ -474,19 +476,15 @@ class TaskMachine:
         if self._is_checking(call) and (tracker := self._checks.tracker(call)):
             self._schedule(at, call, tracker.delay_s(at.now))
 
-    def _check_not_started(self, at: EventTime, call: Call, reason: str) -> None:
+    def _check_not_started(self, at: EventTime, call: Call, reason: Text) -> None:
         if self._is_checking(call):
             self._change_status(self._checks.record_no_result(call, reason, self.status, at.now))
             self._schedule_check(at, call)
 
-    def _probed(self, at: EventTime, call: Call, result: str | Healthy | None) -> None:
+    def _probed(self, at: EventTime, call: Call, result: Text | Healthy | None) -> None:
         if not self._is_checking(call):
             return
-        # A check that has never passed fails instead, because waiting would only stall a rollout.
-        if isinstance(result, NotExecutable) and self._checks.has_passed(call):
-            self._check_not_started(at, call, result)
-            return
-        output = result if isinstance(result, str) else None
+        output = None if isinstance(result, Healthy) else result
         if isinstance(result, Healthy):
             self._update_status(written_file=result.written_file)
         self._change_status(self._checks.record_result(call, output, self.status, at.now))
@@ -500,7 +498,7 @@ class TaskMachine:
         """Stop an unhealthy task. A task that is up first waits for its turn."""
         output = self.status.message
         self._stop = Stop(
-            StopCause.UNHEALTHY, f"unhealthy: {output}", classify_health_failure(output)
+            StopCause.UNHEALTHY, "unhealthy: " + output, classify_health_failure(output)
         )
         if may_wait and self.status.is_up:
             self._unhealthy_at = at.now
@@ -542,7 +540,7 @@ class TaskMachine:
         self._schedule(at, Call.START, BLOCKER_POLL_PERIOD_S)
         return True
 
-    def _handle_exit(self, at: EventTime, exit_: Exit | None, lost: str = "") -> None:
+    def _handle_exit(self, at: EventTime, exit_: Exit | None, lost: Text = "") -> None:
         if self._stop is None and self.should_stop:
             self._stop = Stop(StopCause.WANTED)
         is_set_up = Call.POST_START not in self._calls.busy | self._calls.due.keys()
@@ -555,7 +553,7 @@ class TaskMachine:
         is_overdue = stopping.is_overdue(self.assignment, self._signaled_at, at.now)
         lost = lost or self.stop_reason
         final = final_status(self.status.state, self._stop, exit_, lost, is_overdue=is_overdue)
-        error = "; ".join(filter(None, (final.error, self._warning)))
+        error = join_text("; ", filter(None, (final.error, self._warning)))
         self._finish(at, replaced(final, error=error))
 
     def _finish(self, at: EventTime, final: FinalStatus) -> None:

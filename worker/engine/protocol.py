@@ -19,6 +19,7 @@ from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import ImageName
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
+from skep.domain.tasktext import Text
 from skep.errors import Rejected
 
 Report = Callable[[str], None]
@@ -64,7 +65,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     exit_code: int
     """Exit code, or 128 plus the signal number if the task was killed by a signal."""
     finished_at_ns: int
-    reason: str = ""
+    reason: Text = ""
     """User-facing explanation of the exit, if there is more to say than its code."""
     cause: Cause | None = None
     is_interrupted: bool = False
@@ -79,7 +80,7 @@ class Healthy(Struct, frozen=True, kw_only=True):
     `written_file` is a file that the task writes to outside its volumes.
     """
 
-    written_file: str
+    written_file: Text
 
 
 class ExistingState(enum.Enum):

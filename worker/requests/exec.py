@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from skep.api import codec
-from skep.domain.base import ClusterId, NodeId, TaskId
+from skep.domain.base import ClusterId, NodeId, TaskId, replace
 from skep.domain.fairness import ConcurrencyLimiter, account_of
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import (
@@ -33,6 +33,7 @@ from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.domain.messages.peers import StoreJob
 from skep.domain.node_limits import JOB_SLOTS
 from skep.domain.principal import Principal
+from skep.domain.tasktext import error_text, quote
 from skep.errors import CallError, Fatal, PortClosed, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
@@ -157,7 +158,7 @@ class ExecRunner:
                 try:
                     held.enter_context(slots.acquire_for(account_of(request.principal)))
                 except CallError as error:
-                    await _report_problem(stream, ExecOutput(problem=error.message))
+                    await _report_problem(stream, request, ExecOutput(problem=error.message))
                 else:
                     await self._run(stream, request)
 
@@ -169,17 +170,17 @@ class ExecRunner:
             execution = await self._start(request)
         except (Rejected, Retryable, Fatal, OSError) as error:
             problem = ExecOutput(
-                problem=str(error) or type(error).__name__,
+                problem=error_text(error) or type(error).__name__,
                 is_port_closed=isinstance(error, PortClosed),
             )
-            await _report_problem(stream, problem)
+            await _report_problem(stream, request, problem)
             return
         if isinstance(execution, Attachment):
             assert request.job is not None
             await execution.serve(stream, request.job.position)
             return
         try:
-            await self._connect(stream, execution)
+            await self._connect(stream, request, execution)
         finally:
             await execution.close()
 
@@ -211,14 +212,16 @@ class ExecRunner:
             self._engines, lambda engine: engine.exec(request.task_id, request.spec)
         )
 
-    async def _connect(self, stream: Stream, execution: Execution) -> None:
+    async def _connect(
+        self, stream: Stream, request: ExecStreamRequest, execution: Execution
+    ) -> None:
         """Relay input and output until the command exits and the leader closes the stream."""
 
         async def send_output() -> None:
             while True:
                 output = await execution.receive()
                 await self._env.turn()
-                await stream.send(codec.encode(ExecWorkerMessage(output=output)))
+                await stream.send(_encode_output(request, output))
                 if output.exit_code is not None or output.problem:
                     return
 
@@ -257,11 +260,19 @@ def find_entered_task(request: ExecStreamRequest) -> TaskId | None:
     return request.task_id if job is None else job.task_id
 
 
-async def _report_problem(stream: Stream, problem: ExecOutput) -> None:
-    await stream.send(codec.encode(ExecWorkerMessage(output=problem)))
+async def _report_problem(stream: Stream, request: ExecStreamRequest, problem: ExecOutput) -> None:
+    await stream.send(_encode_output(request, problem))
     # Input may be in flight. Keep the stream open until the leader has read the error.
     while await stream.receive() is not None:
         pass
+
+
+def _encode_output(request: ExecStreamRequest, output: ExecOutput) -> bytes:
+    """Encode a frame. Any problem is task text, unless it marks its quotations itself."""
+    # Upgrades and backup stores never touch a task or its unencrypted files.
+    if output.problem and not (request.package or request.store):
+        output = replace(output, problem=quote(output.problem, "the node reported an error"))
+    return codec.encode(ExecWorkerMessage(output=output))
 
 
 async def _report_length(length: int) -> Outputs:

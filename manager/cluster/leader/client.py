@@ -14,6 +14,7 @@ from functools import partial
 from skep.domain.base import NodeId
 from skep.domain.identity import FORWARDED
 from skep.domain.messages.managers import NetproxyProgress
+from skep.domain.tasktext import error_text, reveal
 from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
@@ -147,16 +148,23 @@ class LeaderClient:
         connections to the leader.
         """
 
+        async def serve_client(stream: Stream, frame: bytes, dispatcher: Dispatcher) -> None:
+            try:
+                await serve(stream, frame, dispatcher)
+            except CallError as error:
+                # A stream reaches a task or its files only if its client may read them.
+                raise CallError(error.code, reveal(error_text(error)), error.details) from None
+
         async def handle_forwarded(stream: Stream) -> None:
             if (frame := await stream.receive()) is not None:
                 if not self.is_leader or self.dispatcher is None:
                     raise no_leader_error()
-                await serve(stream, frame, self.dispatcher)
+                await serve_client(stream, frame, self.dispatcher)
 
         async def handle_direct(stream: Stream) -> None:
             if (frame := await stream.receive()) is not None:
                 if self.is_leader and self.dispatcher is not None:
-                    await serve(stream, frame, self.dispatcher)
+                    await serve_client(stream, frame, self.dispatcher)
                 else:
                     async with self._open(FORWARDED + method, is_frequent) as leader:
                         await (relay or relay_responses)(stream, leader, frame)

@@ -10,6 +10,7 @@ from skep.api import codec
 from skep.domain.messages.backups import FAILURE_OUTPUT_LIMIT
 from skep.domain.messages.execution import ExecMessage, ExecOutput
 from skep.domain.messages.logs import LogStream
+from skep.domain.tasktext import Text, quote
 from skep.errors import CallError, Code
 from skep.runtime.env import Env, Stream
 
@@ -36,7 +37,7 @@ class ClientLink:
         self.before_end: Callable[[], Awaitable[None]] | None = None
         self.on_progress: Callable[[int], None] = lambda size_bytes: None
         self.exit_code: int | None = None
-        self.detail = ""
+        self.detail: Text = ""
         self._env = env
         self._stream = stream
         self._is_upload = self._expects_input = is_upload
@@ -66,7 +67,7 @@ class ClientLink:
         output, is_first = codec.decode(ExecOutput, frame), not self._has_started
         self._has_started = True
         if output.stream is LogStream.STDERR and output.data:
-            self.detail = output.data[-FAILURE_OUTPUT_LIMIT:].decode(errors="replace")
+            self.detail = quote(output.data[-FAILURE_OUTPUT_LIMIT:].decode(errors="replace"))
         elif is_first or (output.data and not self._is_upload):
             await self._unless_stalled(self.write(ExecOutput(data=output.data)))
         self._count(output.data)

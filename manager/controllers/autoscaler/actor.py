@@ -13,6 +13,7 @@ from functools import partial
 from skep.domain.base import SECOND_NS, ServiceId
 from skep.domain.rows.objects import Service
 from skep.domain.spec.autoscale import QueueSpec
+from skep.domain.tasktext import error_text
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.livemetrics.core.readings import Query, Reading
 from skep.manager.cluster.livemetrics.feed import LiveFeed
@@ -159,7 +160,7 @@ class Autoscaler(Reconciler):
         try:
             sources = queues.list_sources(view, service, watcher)
         except Retryable as error:
-            tracked.decider.record_queue(None, str(error))
+            tracked.decider.record_queue(None, error_text(error))
             return
         # After a failure, try another task.
         source = sources[tracked.failed_polls % len(sources)]
@@ -171,7 +172,7 @@ class Autoscaler(Reconciler):
             tracked.decider.record_queue(await read_length(self._execs, source, queue))
         except Retryable as error:
             tracked.failed_polls += 1
-            tracked.decider.record_queue(None, str(error))
+            tracked.decider.record_queue(None, error_text(error))
 
     async def _evaluate(self, service: Service, tracked: _Tracked) -> None:
         view, reading, current = self.store.tables, tracked.reading, service.spec.replicas

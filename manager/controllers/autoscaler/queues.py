@@ -9,7 +9,9 @@ from skep.api import codec
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.execution import ExecOutput, ExecStreamRequest, QueueJob
 from skep.domain.spec.autoscale import QueueSpec
+from skep.domain.tasktext import edit_text, error_text
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
+from skep.explain.text import printable
 from skep.manager.cluster.nodeproxy.exec import NODE_TIMEOUT_S, ExecProxy
 from skep.manager.controllers.autoscaler.core.queues import QueueSource
 
@@ -17,7 +19,7 @@ MESSAGE_LIMIT = 300
 
 
 async def read_length(execs: ExecProxy, source: QueueSource, queue: QueueSpec) -> int:
-    """Return the queue length. Raises Retryable, with a message that can contain task output."""
+    """Return the queue length. Raises Retryable on failure."""
     task, sessions, stream = source.task, execs.leader.dispatcher, _ResultStream()
     if sessions is None or task.node_id is None:
         raise Retryable("this manager is not the leader")
@@ -33,9 +35,8 @@ async def read_length(execs: ExecProxy, source: QueueSource, queue: QueueSpec) -
             deadline_s, execs.run_on_node(stream, task.node_id, request, sessions)
         )
     except (CallError, StreamBroken, Rejected, TimeoutError) as error:
-        text = str(error)[:MESSAGE_LIMIT] or "its node is not responding"
-        printable = "".join(char if char.isprintable() else " " for char in text)
-        raise Retryable(f"{task.name}: {printable}") from None
+        reason = error_text(error)[:MESSAGE_LIMIT] or "its node is not responding"
+        raise Retryable(f"{task.name}: " + edit_text(reason, printable)) from None
     if not re.fullmatch(rb"[0-9]{1,18}", stream.data):
         raise Retryable(f"{task.name}: its node sent an invalid result")
     return int(stream.data)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from skep.domain.messages.joining import FORMER_NODE
 from skep.domain.rows.nodes import Duplicate, Node
+from skep.domain.tasktext import Text
 from skep.errors import DUPLICATE, CallError, Code
 
 
-def failed_precondition(message: str, field: str = "") -> CallError:
+def failed_precondition(message: Text, field: str = "") -> CallError:
     """Return the error for a valid request that the cluster's current state does not allow."""
     return CallError(Code.FAILED_PRECONDITION, message, {"field": field} if field else None)
 

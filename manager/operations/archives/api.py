@@ -7,6 +7,7 @@ import asyncio
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeRequest
 from skep.domain.rows.operations import Operation
+from skep.domain.tasktext import reveal
 from skep.errors import CallError, Code, Retryable
 from skep.manager.cluster.nodeproxy.client_link import ClientLink
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -63,5 +64,6 @@ async def _follow(
             await link.write(ExecOutput(exit_code=0))
             return
         if operation.error:
-            raise CallError(Code.FAILED_PRECONDITION, operation.error, {"output": link.detail})
+            details = {"output": reveal(link.detail)}
+            raise CallError(Code.FAILED_PRECONDITION, operation.error, details)
         await asyncio.wait([reading], timeout=POLL_S)

@@ -14,6 +14,7 @@ from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
+from skep.domain.tasktext import Text, edit_text, error_text
 from skep.errors import CallError, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
@@ -120,13 +121,13 @@ async def load_dump(job: Job[Restore]) -> None:
     await job.commit(lambda step: restore_steps.record_result(step, result))
 
 
-def _describe(job: Job[Any], error: BackupFailed | CallError) -> str:
+def _describe(job: Job[Any], error: BackupFailed | CallError) -> Text:
     """Return the operation's error. Only its client gets the output of a failed command."""
     if isinstance(error, CallError):
-        return error.message
+        return error_text(error)
     if (link := job.execs.clients.get(job.operation.id)) is not None:
         link.detail = error.detail
-    return str(error)
+    return error.message
 
 
 async def _transfer(
@@ -156,5 +157,5 @@ async def _transfer(
     except (Rejected, StreamBroken):
         raise BackupFailed(f"lost the connection to the client or to node {name}") from None
     except CallError as error:
-        message = printable(error.message[:MESSAGE_LIMIT]) or "the transfer failed"
-        raise BackupFailed(message, printable(link.detail)) from None
+        message = edit_text(error_text(error)[:MESSAGE_LIMIT], printable) or "the transfer failed"
+        raise BackupFailed(message, edit_text(link.detail, printable)) from None

@@ -166,5 +166,5 @@ class VolumeCapture:
                 lambda: "timed out" if env.now() > deadline else self._why_down(task.node_id),
             )
         except BackupFailed as error:
-            message = f"the '{name}' command failed in {task.task.name}: {error}"
+            message = f"the '{name}' command failed in {task.task.name}: " + error.message
             raise BackupFailed(message, error.detail) from None

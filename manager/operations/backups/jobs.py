@@ -26,6 +26,7 @@ from skep.domain.messages.backups import (
 from skep.domain.messages.execution import ExecOutput, ExecStreamRequest
 from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Node
+from skep.domain.tasktext import Text, edit_text, error_text, join_text
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.operations.backups.store_jobs import authorize_job
@@ -49,12 +50,12 @@ class JobFailed(CallError):
 
     Attributes:
         summary: The error without `output`.
-        output: The output of restic or the dump command, which may be sensitive.
+        output: The output of restic or the dump command.
         failure: Why restic failed, if it did.
     """
 
-    def __init__(self, summary: str, output: str = "", failure: Failure | None = None) -> None:
-        message = (": " if failure else "\n").join(filter(None, (summary, output)))
+    def __init__(self, summary: Text, output: Text = "", failure: Failure | None = None) -> None:
+        message = join_text(": " if failure else "\n", filter(None, (summary, output)))
         super().__init__(Code.FAILED_PRECONDITION, message)
         self.summary = summary
         self.output = output
@@ -148,7 +149,7 @@ def _is_valid(files: RetainedFiles) -> bool:
 
 
 def _translate_error(error: Exception, stream: _JobStream, node: Node) -> CallError:
-    message = _sanitize(str(error))
+    message = edit_text(error_text(error), _sanitize)
     if isinstance(error, CallError) and not stream.has_started:
         return CallError(Code.UNAVAILABLE, message)
     if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
@@ -157,7 +158,8 @@ def _translate_error(error: Exception, stream: _JobStream, node: Node) -> CallEr
         except Rejected:
             return JobFailed(message)
         failure = next((kind for kind in Failure if kind.value == details.failure), None)
-        return JobFailed(message, _sanitize(details.output), failure)
+        summary, output = (edit_text(text, _sanitize) for text in (details.summary, details.output))
+        return JobFailed(summary or message, output, failure)
     return CallError(Code.UNKNOWN, f"lost connection to node {node.name}")
 
 

@@ -15,6 +15,7 @@ from skep.domain.rows.backups import (
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.context import BackupContext
@@ -55,7 +56,8 @@ def _may_have_newer_backups(view: View, series: BackupSeries) -> bool:
 async def clean_up(context: BackupContext, series_id: str) -> bool:
     """Delete the garbage of a series. Return False if that failed."""
     why_wait = partial(why_cleanup_waits, context.view, series_id)
-    done, error = list[BackupGarbage](), ""
+    done = list[BackupGarbage]()
+    error: Text = ""
     for garbage in catalog.get_series(context.view, series_id).garbage:
         try:
             await context.supervise(_delete(context, series_id, garbage), why_wait)
@@ -65,7 +67,7 @@ async def clean_up(context: BackupContext, series_id: str) -> bool:
             await _abandon(context, series_id, garbage.repository)
             done.append(garbage)
         except BackupFailed as failure:
-            error = "" if why_wait() else f"old backup data could not be deleted: {failure}"
+            error = "" if why_wait() else "old backup data could not be deleted: " + failure.message
 
     def record(tx: Transaction) -> None:
         if (series := tx.get(BackupSeries, series_id)) is not None:

@@ -17,6 +17,7 @@ from skep.domain.rows.backups import (
     SavedMount,
 )
 from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
+from skep.domain.tasktext import error_text, join_text
 from skep.errors import CallError
 from skep.manager.operations.backups.capture import VolumeCapture
 from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
@@ -105,9 +106,11 @@ class BackupAttempt:
                 partial(catalog.add_garbage, series_id=series_id, location=self._written_to)
             )
         await self._check_earlier()
-        messages = dict.fromkeys(map(str, self._failures))
+        messages = dict.fromkeys(failure.message for failure in self._failures)
         details = dict.fromkeys(failure.detail for failure in self._failures if failure.detail)
-        failure = BackupFailed("; ".join(messages), "; ".join(details)) if messages else None
+        failure = (
+            BackupFailed(join_text("; ", messages), join_text("; ", details)) if messages else None
+        )
         await job.commit(lambda step: steps.finish(step, failure))
 
     async def _capture(self) -> Captured | None:
@@ -119,7 +122,7 @@ class BackupAttempt:
         except BackupFailed as failure:
             await self._record_failure(failure)
         except CallError as error:
-            self._failures.append(BackupFailed(error.message))
+            self._failures.append(BackupFailed(error_text(error)))
         if self._series.volume:
             self._failures += filter(None, [await self._volume.release()])
         return captured
@@ -291,7 +294,7 @@ class BackupAttempt:
                 try:
                     self._damaged += await find_damage(context, series.id, location, read_data=True)
                 except BackupFailed as error:
-                    message = f"earlier backups could not be checked: {error}"
+                    message = "earlier backups could not be checked: " + error.message
                     self._failures.append(BackupFailed(message, error.detail))
             await context.commit(lambda tx: runs.record_check(tx, series.id))
         if self._damaged:

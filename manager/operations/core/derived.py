@@ -19,6 +19,7 @@ from skep.domain.rows.operations import (
 )
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
+from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
@@ -130,7 +131,7 @@ def _describe_service(view: View, service: Service) -> Operation:
     return _with_outcome(release, update.state, update.message)
 
 
-def _find_release_wait(services: list[Service], message: str) -> OperationWait:
+def _find_release_wait(services: list[Service], message: Text) -> OperationWait:
     if names := [service.name for service in services if service.is_awaiting_promotion]:
         return OperationWait(reason=WaitReason.USER, subject=f"promote {join_names(names)}")
     for service in services:
@@ -142,10 +143,10 @@ def _find_release_wait(services: list[Service], message: str) -> OperationWait:
     return OperationWait(reason=WaitReason.UPDATE, subject=subject, detail=message)
 
 
-def _with_outcome(release: Operation, state: UpdateState, reason: str) -> Operation:
+def _with_outcome(release: Operation, state: UpdateState, reason: Text) -> Operation:
     phase = _PHASES.get(state, OperationPhase.FAILED)
     if not phase.is_final:
         return replace(release, phase=phase)
     outcome = "it is paused" if state.is_paused else "it was rolled back"
-    error = f"{outcome}: {reason}" if phase is OperationPhase.FAILED else ""
+    error = f"{outcome}: " + reason if phase is OperationPhase.FAILED else ""
     return replace(release, phase=phase, waiting_for=None, error=error)

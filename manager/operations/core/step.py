@@ -11,6 +11,7 @@ from skep.domain.base import NodeId, Struct, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.operations import Operation, OperationClaim, OperationPhase, OperationWait
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -121,7 +122,7 @@ class Step(Generic[S]):
         """Return whether `claim` would succeed now."""
         return self.within(Transaction(self.tx, self.tx.now_ns)).claim(wanted)
 
-    def finish(self, error: str = "", warning: str = "") -> None:
+    def finish(self, error: Text = "", warning: Text = "") -> None:
         """End the operation, restart the services that it holds, and release its claims.
 
         Without an error, it has completed, even if it was canceled too late to have an effect.

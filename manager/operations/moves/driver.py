@@ -6,6 +6,7 @@ import logging
 
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.operations import OperationPhase
+from skep.domain.tasktext import error_text
 from skep.errors import CallError, Code
 from skep.manager.operations.driver import Driver, Job
 from skep.manager.operations.moves.core import evacuation, steps
@@ -23,7 +24,7 @@ async def _run_job(job: Job[VolumeMove]) -> None:
     try:
         size_bytes = await _run_phase(job)
     except CallError as error:
-        message = error.message
+        message = error_text(error)
         if error.code is Code.FAILED_PRECONDITION or job.attempt + 1 >= ATTEMPTS:
             await job.commit(lambda step: steps.fail(step, message))
         else:

@@ -20,6 +20,7 @@ from skep.domain.messages.execution import (
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
+from skep.domain.tasktext import error_text
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.peers import create_link
 from skep.manager.cluster.nodeproxy.volumes import NullStream
@@ -156,7 +157,7 @@ class Transfer:
         try:
             await execs.run_on_node(reports, node_id, request, sessions)
         except CallError as error:
-            raise CallError(error.code, f"{subject}: {error.message}") from None
+            raise CallError(error.code, f"{subject}: " + error_text(error)) from None
         except (StreamBroken, Rejected) as error:
             raise CallError(Code.UNKNOWN, f"{subject}: {error}") from None
         if reports.exit_code != 0:

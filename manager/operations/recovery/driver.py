@@ -9,6 +9,7 @@ from skep.domain.base import NodeId
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.recovery import Recovery
+from skep.domain.tasktext import Text, error_text, reveal
 from skep.errors import CallError, Code
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.rpc.errors import failed_precondition
@@ -33,12 +34,13 @@ IMAGE_RETRY_S = 3.0
 async def _restore_image(job: Job[Recovery]) -> None:
     store = job.execs.store
     image_id = progress.find_job(job.open_step(Transaction(store.tables, store.wall_ns)))
-    image, problem = find(store.tables, Image, image_id or ""), ""
+    image = find(store.tables, Image, image_id or "")
+    problem: Text = ""
     for attempt in range(IMAGE_ATTEMPTS):
         try:
             node_id = await _copy_image(job.execs, job.state, image, attempt)
         except (CallError, ResticError) as error:
-            problem = error.message if isinstance(error, CallError) else str(error)
+            problem = error_text(error)
             log.warning("image=%s restored=no why=%.500r", image.id, problem)
             if isinstance(error, CallError) and error.code is Code.NOT_FOUND:
                 break
@@ -47,7 +49,8 @@ async def _restore_image(job: Job[Recovery]) -> None:
             log.info("image=%s restored=yes node=%s", image.id, node_id)
             await job.commit(partial(progress.record_image, image_id=image.id, node_id=node_id))
             return
-    await job.commit(lambda step: progress.fail(step, problem))
+    # This is the repository of the images, which holds no files of tasks.
+    await job.commit(lambda step: progress.fail(step, reveal(problem)))
 
 
 async def _copy_image(execs: ExecProxy, recovery: Recovery, image: Image, attempt: int) -> NodeId:

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Revision, Task, revision_id
 from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.storage import SHARED
+from skep.domain.tasktext import error_text, quote
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
@@ -78,7 +79,7 @@ async def run_current_job(
         result = await run_job(execs, node_id, job, principal)
     except CallError as error:
         return JobResult(
-            error=error.message or "the job failed",
+            error=error_text(error) or "the job failed",
             is_interrupted=error.code in (Code.UNAVAILABLE, Code.UNKNOWN),
             is_corrupt=isinstance(error, JobFailed) and error.failure is Failure.DAMAGED,
         )
@@ -203,7 +204,7 @@ async def _run_check(execs: ExecProxy, restore: Restore, principal: Principal) -
         error = f"the check did not finish within {CHECK_LIMIT_S / 3600:g} hours"
     except (Rejected, StreamBroken):
         error = "lost connection to the node during the check"
-    return JobResult(error=error, output=stream.tail.decode(errors="replace"))
+    return JobResult(error=error, output=quote(stream.tail.decode(errors="replace")))
 
 
 class _OutputTail(NullStream):

@@ -9,6 +9,7 @@ from skep.domain.base import NodeId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import ExecInput, ExecMessage, ExecOutput, ExecStreamRequest
 from skep.domain.principal import Principal
+from skep.domain.tasktext import edit_text, error_text
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -69,7 +70,8 @@ async def _run(
             JOB_LIMIT_S, execs.run_on_node(stream, node_id, request, sessions)
         )
     except CallError as error:
-        return CallError(error.code, f"{subject}: {printable(error.message[:MESSAGE_LIMIT])}")
+        reason = edit_text(error_text(error)[:MESSAGE_LIMIT], printable)
+        return CallError(error.code, f"{subject}: " + reason)
     except (Rejected, StreamBroken, TimeoutError):
         return CallError(Code.UNKNOWN, f"lost connection to {subject}")
     return None

@@ -20,6 +20,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.storage import has_writable_storage
+from skep.domain.tasktext import Text
 from skep.manager.database.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.database.store.core.authors import act_for, audit_deferred
 from skep.manager.database.store.core.command import Change
@@ -380,7 +381,7 @@ def _is_updating(service: Service | None) -> bool:
     return update is not None and update.finished_at_ns is None
 
 
-def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
+def _roll_back(tx: Transaction, service: Service, reason: Text) -> None:
     """Roll back to the spec from before the update.
 
     Pause the update instead if a rollback is impossible or would downgrade the service's data.
@@ -409,8 +410,8 @@ def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
     paused = replace(
         service.update,
         state=UpdateState.PAUSED,
-        reason=f"not rolled back because {problem}; {service.update.reason}",
-        message=f"update paused and not rolled back because {problem}; {service.update.reason}",
+        reason=f"not rolled back because {problem}; " + service.update.reason,
+        message=f"update paused and not rolled back because {problem}; " + service.update.reason,
         finished_at_ns=tx.now_ns,
     )
     tx.update(replace(service, update=paused))

@@ -10,6 +10,7 @@ from skep.domain.base import replace
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.updates import UpdateState
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.authors import act_for, audit_deferred
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
@@ -34,7 +35,7 @@ def promote(tx: Transaction, service: Service, verdict: str) -> Service:
     return write_status(tx, service, as_promoted(service, verdict, tx.now_ns))
 
 
-def abort(tx: Transaction, service: Service, verdict: str) -> Service:
+def abort(tx: Transaction, service: Service, verdict: Text) -> Service:
     """Return all traffic to the stable revision, and restore its spec.
 
     The release counts as failed, so a stack update that includes it fails too. If the spec cannot
@@ -47,12 +48,12 @@ def abort(tx: Transaction, service: Service, verdict: str) -> Service:
     base = revisions.rollback_target(tx, service)
     problem = revisions.find_rollback_blocker(tx, base.spec) if base else "it has no previous spec"
     if base is None or problem:
-        reason = f"not rolled back because {problem}; {verdict}"
+        reason = f"not rolled back because {problem}; " + verdict
         paused = replace(
             status,
             state=UpdateState.PAUSED,
             reason=reason,
-            message=f"update paused and {reason}",
+            message="update paused and " + reason,
             finished_at_ns=tx.now_ns,
             retired_revisions=(*status.retired_revisions, canary.revision),
         )
@@ -62,7 +63,7 @@ def abort(tx: Transaction, service: Service, verdict: str) -> Service:
         failed = tx.get(Revision, revision_id(service.id, service.revision))
         act_for(tx, "" if failed is None else failed.author)
         audit_deferred(tx, "AutomaticRollback", service.name)
-    message = f"update rolled back: {verdict}"
+    message = "update rolled back: " + verdict
     return revisions.roll_back(tx, replace(service, update=status), base, message, automatic=True)
 
 

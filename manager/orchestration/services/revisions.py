@@ -28,6 +28,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference, content_of
+from skep.domain.tasktext import Text
 from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
@@ -207,7 +208,7 @@ def roll_back(  # noqa: PLR0913 - independent options
     tx: Transaction,
     service: Service,
     to: Revision,
-    reason: str,
+    reason: Text,
     *,
     automatic: bool,
     start_run: bool = True,

@@ -25,7 +25,7 @@ async def follow(cluster: Cluster, operation: Operation) -> Restore:
     """Wait for a restore, and print the output of its check. Raises OperationFailed if it fails."""
 
     def print_output(current: Operation) -> None:
-        for line in get_restore(current).output.splitlines() if current.is_finished else ():
+        for line in str(get_restore(current).output).splitlines() if current.is_finished else ():
             print(printable(line), flush=True)
 
     return get_restore(await operation_wait.follow(cluster, operation, on_change=print_output))

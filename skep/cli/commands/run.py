@@ -133,7 +133,7 @@ class _AttachedRun:
 
     def _report(self, view: OneOffView) -> None:
         self._run_id = view.service.id
-        message = view.task.status.error or describe_status(view.task.status)
+        message = str(view.task.status.error or describe_status(view.task.status))
         if self._loop.time() - self._started_at > QUIET_S and message != self._last_message:
             self._last_message = message
             note(f"skep: {view.name}: {printable(message)}")

@@ -67,7 +67,7 @@ def _status_text(view: ServiceView) -> str:
     problems = f" ({details})" if details else ""
     doing = "stopped" if view.service.is_stopped else state.PHASES[view.phase].activity
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
-        return update.message or doing
+        return str(update.message) or doing
     if view.is_converged:
         doing = "sleeping" if view.service.is_sleeping else doing
         return f"not running on any node{problems}" if runs_nowhere(view) else doing
@@ -250,7 +250,7 @@ def evidence(
     """
     location = f" on {nodes.get(task.node_id, task.node_id)}" if task.node_id is not None else ""
     result = []
-    error = task.status.error or describe_status(task.status)
+    error = str(task.status.error or describe_status(task.status))
     if error and error not in reported:
         result.append(printable(f"{task.name}{location}: {error}"))
     if lines:

@@ -179,7 +179,7 @@ def _update(update: UpdateStatus) -> Iterator[Line]:
     if update.finished_at_ns is not None:
         ended = "Paused" if "paused" in update.state.value else "Completed"
         yield 1, ended, ago(update.finished_at_ns / SECOND_NS)
-    yield 1, "Message", update.message or None
+    yield 1, "Message", str(update.message) or None
 
 
 def _policy(name: str, policy: UpdatePolicy, order: str, action: str) -> Iterator[Line]:

@@ -10,6 +10,7 @@ from skep.domain.messages.peers import PeerLink
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import Node
+from skep.domain.tasktext import Text
 
 RESTIC_ATTRIBUTE = "backups.restic"
 """Whether restic is installed. Nodes without this attribute do not support backup jobs."""
@@ -170,10 +171,10 @@ class BackupJobFailure(Struct, frozen=True, kw_only=True):
 
     failure: str = ""
     """If restic failed, the value of a `skep.restic.errors.Failure`."""
-    output: str = ""
-    """Up to `FAILURE_OUTPUT_LIMIT` characters from restic or the dump command. Unlike the error,
-    they may contain file names and task output.
-    """
+    output: Text = ""
+    """Up to `FAILURE_OUTPUT_LIMIT` characters from restic or the dump command."""
+    summary: Text = ""
+    """The error, with only its quotations marked as task text."""
 
 
 def why_cannot_back_up(node: Node, *, needs_restic: bool = True) -> str:

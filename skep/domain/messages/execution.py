@@ -16,6 +16,7 @@ from skep.domain.messages.peers import PeerLink, StoreJob
 from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.spec.autoscale import QueueSpec
+from skep.domain.tasktext import Text
 
 EXEC_FORMAT = 2
 
@@ -255,7 +256,7 @@ class ExecOutput(Struct, frozen=True, kw_only=True):
     """Always stdout if the process has a terminal."""
     data: bytes = b""
     exit_code: int | None = None
-    problem: str = ""
+    problem: Text = ""
     """The reason why the command could not run."""
     usage: UsageReport | None = None
     """A resource usage sample, for a USAGE job."""

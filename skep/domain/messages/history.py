@@ -6,6 +6,7 @@ import enum
 from collections.abc import Mapping
 
 from skep.domain.base import Struct
+from skep.domain.tasktext import Text
 
 STEP_S = 5
 """Nodes take samples at multiples of this interval."""
@@ -169,7 +170,7 @@ class Annotation(Struct, frozen=True, kw_only=True):
     at_s: int
     kind: str
     """The kind of event, such as a rollout, a crash or a drain."""
-    text: str
+    text: Text
     service: str = ""
     """Name of the affected service."""
     node: str = ""

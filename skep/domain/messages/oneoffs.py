@@ -7,6 +7,7 @@ from skep.domain.confidential import Confidential
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.oneoffs import OneOff
 from skep.domain.rows.states import TaskState
+from skep.domain.tasktext import Text
 
 
 class OneOffSpec(Struct, frozen=True, kw_only=True):
@@ -74,7 +75,7 @@ class OneOffView(Struct, frozen=True, kw_only=True):
         return code if state is TaskState.FAILED and code else None
 
     @property
-    def problem(self) -> str:
+    def problem(self) -> Text:
         """Why a finished run has no exit code, or why an unfinished run is not running."""
         status = self.task.status
         if self.exit_code is not None:

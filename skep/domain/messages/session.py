@@ -32,6 +32,7 @@ from skep.domain.rows.pool import StorageDirective
 from skep.domain.rows.positions import HeldTask, StatePosition
 from skep.domain.rows.stacks import HostPath
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.tasktext import Text
 
 # Format 1 was protobuf.
 SESSION_FORMAT = 2
@@ -133,7 +134,7 @@ class VolumeDeleted(Struct, frozen=True, kw_only=True):
 
     id: VolumeId
     engine: str = ""
-    problem: str = ""
+    problem: Text = ""
     requested_at_ns: int = 0
     """That of the `RemovedVolume`."""
 

@@ -8,6 +8,7 @@ from skep.domain.base import NodeId, Pairs, Struct, redacted_repr
 from skep.domain.principal import DataRestriction
 from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy
+from skep.domain.tasktext import Text
 
 SETTINGS_ID = "backups"
 """The ID of the `BackupSettings` row."""
@@ -235,9 +236,9 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """When the latest finished run started."""
     failures: int = 0
     """The number of consecutive failed attempts at the scheduled run."""
-    error: str = ""
+    error: Text = ""
     """Why the latest run failed. It never contains task output or credentials."""
-    error_detail: str = ""
+    error_detail: Text = ""
     """The output of the failed command. Only admins and the stack's deployers receive it."""
     checked_at_ns: int = 0
     """When all backups were last read."""
@@ -246,7 +247,7 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     garbage: tuple[BackupGarbage, ...] = ()
     is_cleaning: bool = False
     """Whether `garbage` is being deleted. No backup may write to the repositories meanwhile."""
-    cleanup_error: str = ""
+    cleanup_error: Text = ""
     """Why `garbage` could not be deleted."""
 
     @property
@@ -332,7 +333,7 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     is_overdue: bool = False
     is_corrupt: bool = False
     """Whether corruption was found, and no good backup has been made since."""
-    reason: str = ""
+    reason: Text = ""
     """A description of all problems, without task output or credentials."""
     is_unavailable: bool = False
     """Whether the latest undamaged backup is on a node that cannot serve it."""

@@ -6,6 +6,7 @@ import enum
 
 from skep.domain.base import Struct
 from skep.domain.rows.analysis import CanaryAnalysis
+from skep.domain.tasktext import Text
 
 
 class CanaryPhase(enum.Enum):
@@ -50,7 +51,7 @@ class CanaryStatus(Struct, frozen=True, kw_only=True):
     """All buckets, in the order in which the canary takes them over."""
     is_held: bool = False
     """Whether an automatic canary has paused until a user promotes or aborts it."""
-    verdict: str = ""
+    verdict: Text = ""
     """Why the release was promoted, aborted or paused."""
     analysis: CanaryAnalysis | None = None
     """The metrics of an automatic canary, updated about every 10 seconds."""

@@ -15,6 +15,7 @@ from skep.domain.rows.datapaths import PathFault
 from skep.domain.rows.objects import Object
 from skep.domain.rows.positions import NewerState, StatePosition
 from skep.domain.spec.service import PROCESS
+from skep.domain.tasktext import Text
 
 RELEASE_ATTRIBUTE = "skep"
 """The Skep version that the node's agent runs."""
@@ -181,7 +182,7 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     """Who removed the volume. An admin-only engine volume is deleted only for an admin."""
     engine: str = ""
     """The engine of the tasks that used the volume on the node, or "" if unknown."""
-    problem: str = ""
+    problem: Text = ""
     """Why the last attempt to delete the files failed."""
     owner: str = ""
     """The deployer that the volume was charged to, if any."""

@@ -56,6 +56,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
 )
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
+from skep.domain.tasktext import Text
 
 # Docker Swarm's default pools, which users already avoid in their own networks.
 DEFAULT_ADDRESS_POOLS = ("10.0.0.0/8",)
@@ -376,9 +377,9 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     state: TaskState = TaskState.NEW
     since_ns: int = 0
     reason: TaskReason = TaskReason.NONE
-    message: str = ""
+    message: Text = ""
     """The details of `reason`. For display, see `skep.explain.conditions.describe_status`."""
-    error: str = ""
+    error: Text = ""
     exit_code: int | None = None
     """The exit code, or 128 plus the signal number if a signal terminated the task."""
     pid: int | None = None
@@ -391,7 +392,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """The additional startup time that the task's health check allows."""
     has_image_check: bool = False
     """Whether the health check comes from the image, which only workers can inspect."""
-    written_file: str = ""
+    written_file: Text = ""
     """A host file that the task writes to outside of any volume, if one was detected."""
     cause: Cause | None = None
     """The machine-readable cause of `error`, or of the delay in `message`, if it is actionable."""
@@ -412,7 +413,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """Whether the task's leader check is passing. See `skep.domain.members.find_leader`."""
     awaits_readiness: bool = False
     """Whether the task has been healthy, but is STARTING because its readiness check is failing."""
-    check_error: str = ""
+    check_error: Text = ""
     """Why one of the task's checks could not be started. The check's last result still applies."""
 
     @property

@@ -8,6 +8,7 @@ is a job with no replicas, from which no manager of any version creates another 
 from __future__ import annotations
 
 from skep.domain.base import ServiceId, Struct
+from skep.domain.tasktext import Text
 
 
 class Origin(Struct, frozen=True, kw_only=True):
@@ -31,7 +32,7 @@ class OneOff(Struct, frozen=True, kw_only=True):
     """Whether the run executes the default command of a single-writer service. If so, the service
     starts no task until the run has exited.
     """
-    failure: str = ""
+    failure: Text = ""
     """Why the managers stopped the run, if they did."""
     finished_at_ns: int | None = None
     """When the run finished and released its secrets, configs, networks and volumes."""

@@ -13,6 +13,7 @@ from skep.domain.rows.reboots import Reboot
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.upgrades import Upgrade
+from skep.domain.tasktext import Text
 
 
 class OperationKind(enum.Enum):
@@ -150,7 +151,7 @@ class OperationWait(Struct, frozen=True, kw_only=True):
     """The name of the node, task or service, or the title of the other operation."""
     operation_id: str = ""
     """The other operation, if the reason is OPERATION."""
-    detail: str = ""
+    detail: Text = ""
     """Specifics for users. If set, it is displayed instead of the reason's standard text."""
     is_preemptible: bool = False
     """Whether the operation can lend its claims, and repeat its phase afterward. It must have no
@@ -180,9 +181,9 @@ class Operation(Object, frozen=True, kw_only=True):
     """With `done_bytes`, the progress of the current phase, or 0 if it is unknown."""
     canceled_by: str = ""
     """Who has canceled it. It may still have to undo or finish a step."""
-    error: str = ""
+    error: Text = ""
     """Why it failed or was canceled. It may quote a command's output."""
-    warning: str = ""
+    warning: Text = ""
     """What a user should know about its outcome."""
     # The state of each kind. Exactly one is set; see `OperationKind.state_field`.
     move: VolumeMove | None = None

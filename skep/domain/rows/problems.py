@@ -7,10 +7,9 @@ in `skep.explain.remedies`.
 from __future__ import annotations
 
 import enum
-from typing import Annotated
 
 from skep.domain.base import NodeId, Pairs, Struct
-from skep.domain.confidential import Conceal
+from skep.domain.tasktext import Text
 
 
 class Phase(enum.Enum):
@@ -80,10 +79,10 @@ class ProblemCode(enum.Enum):
 
     The details of a `Cause` depend on its code. NO_NODE has each scheduler filter with the number
     of nodes that it rejected. NO_ADDRESS has "network". PORT and PORT_HELD have "node", and the
-    "ports" that other processes use there, such as "80,443". Codes for a missing image or
-    executable have "image" or "program". Codes for an exceeded limit have "limit", in bytes or
-    processes. PROCESSES_KILLED has "processes", the number that were OOM-killed while their tasks
-    kept running.
+    "ports" that other processes use there, such as "80,443". Codes for an unusable image have
+    "image". Codes for an exceeded limit have "limit", in bytes or processes. PROCESSES_KILLED has
+    "processes", the number that were OOM-killed while their tasks kept running. Details never
+    contain task text.
     """
 
     OTHER = "other"
@@ -112,7 +111,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     """The reason why a task is waiting or has failed."""
 
     code: ProblemCode = ProblemCode.OTHER
-    details: Annotated[Pairs, Conceal(keys=("program",))] = ()
+    details: Pairs = ()
     data_node_ids: tuple[NodeId, ...] = ()
     """With NO_NODE, the nodes that have the task's node-local data."""
     is_data_lost: bool = False
@@ -125,7 +124,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     cause: Cause = Cause()
     slots: tuple[str, ...] = ()
     """The first few affected slots, such as "web.1"."""
-    text: str = ""
+    text: Text = ""
     """The error message of the engine or other component that encountered the problem."""
     restarts: int = 0
     """For crash-looping tasks, the number of restarts."""

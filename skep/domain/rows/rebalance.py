@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import NodeId, ServiceId, Struct, TaskId
+from skep.domain.tasktext import Text
 
 
 class TaskMove(Struct, frozen=True, kw_only=True):
@@ -22,7 +23,7 @@ class TaskMove(Struct, frozen=True, kw_only=True):
     """Set once the move has started."""
     finished_at_ns: int = 0
     """When the replacement took over or was abandoned, or 0."""
-    error: str = ""
+    error: Text = ""
     """Why the replacement was abandoned."""
 
 
@@ -43,7 +44,7 @@ class SkippedService(Struct, frozen=True, kw_only=True):
     """A replicated service that rebalancing leaves in place."""
 
     name: str
-    reason: str
+    reason: Text
 
 
 class RebalancePlan(Struct, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import Pairs, Struct
 from skep.domain.rows.backups import RepositoryLocation
+from skep.domain.tasktext import Text
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
@@ -21,7 +22,7 @@ class Recovery(Struct, frozen=True, kw_only=True):
     """Why the current attempt could not restore an image, by image ID."""
     storage_error: str = ""
     """Why the current attempt could not enable shared storage."""
-    problems: tuple[str, ...] = ()
+    problems: tuple[Text, ...] = ()
     """What was not restored, and how to resolve it. It is set only once nothing is in progress."""
 
 
@@ -47,7 +48,7 @@ class ResumeClusterRequest(Struct, frozen=True, kw_only=True):
 class ResumeClusterResponse(Struct, frozen=True, kw_only=True):
     """Confirms that the cluster is no longer paused."""
 
-    problems: tuple[str, ...] = ()
+    problems: tuple[Text, ...] = ()
     """What the cluster's recovery has not restored, what `force` has allowed, and warnings."""
     nodes: tuple[str, ...] = ()
     """The names of the nodes that were ahead."""

@@ -9,6 +9,7 @@ from skep.domain.confidential import Confidential
 from skep.domain.principal import DataRestriction
 from skep.domain.rows.backups import SavedDump
 from skep.domain.rows.copies import RetainedCopy
+from skep.domain.tasktext import Text
 
 
 class RestoreTarget(enum.Enum):
@@ -111,7 +112,7 @@ class Restore(Struct, frozen=True, kw_only=True):
     """Whether part of the dump, or all of the archive, was sent. Neither can be sent again."""
     services: tuple[str, ...] = ()
     """Names of the services that are stopped or waiting because of the restore."""
-    output: str = ""
+    output: Text = ""
     """The end of the check's output."""
     restriction: DataRestriction | None = None
     """That of the backups. It also applies to the output of the check and of the load command."""

@@ -10,6 +10,7 @@ from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import StackSpec
+from skep.domain.tasktext import Text
 
 
 class HostPath(Struct, frozen=True, kw_only=True):
@@ -43,7 +44,7 @@ class ReleaseWatch(Struct, frozen=True, kw_only=True):
     """A service in a crash loop that an outage may still explain."""
     confirms_at_ns: int = 0
     """When the failure action of `suspect` applies."""
-    failure: str = ""
+    failure: Text = ""
     """The last confirmed crash loop."""
     release: StackUpdate | None = None
     """The update that a rollback reverts. Absent once it can no longer be needed."""
@@ -158,7 +159,7 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """Whether the project directory had uncommitted changes."""
     restores: int = 0
     """For a rollback, the number of the restored revision. Otherwise 0."""
-    failure: str = ""
+    failure: Text = ""
     """Why the revision failed, or a crash loop that its failure action tolerated."""
     abandoned_at_ns: int | None = None
     """When the revision failed or was rolled back. Only failures are stored; see `outcome`."""

@@ -8,6 +8,7 @@ from skep.domain.base import Struct
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.problems import Cause
 from skep.domain.spec.service import ServiceSpec, UpdatePolicy
+from skep.domain.tasktext import Text
 
 
 class UpdateState(enum.Enum):
@@ -62,7 +63,7 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     started_at_ns: int
     finished_at_ns: int | None = None
     """When the update was completed or paused."""
-    message: str = ""
+    message: Text = ""
     """The progress and its reason, as Docker reports it."""
     failed_slots: tuple[int, ...] = ()
     """The slots that have failed during this update."""
@@ -74,7 +75,7 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """Whether a slot may fall back to stop-first if there is no capacity for two tasks. Set if the
     spec does not specify an order.
     """
-    reason: str = ""
+    reason: Text = ""
     """The reason from `message`, without the progress."""
     cause: Cause | None = None
     """The cause of the first task failure."""
@@ -116,7 +117,7 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     """The service is only restarted, because the tasks of one of its dependencies are replaced."""
     since_ns: int = 0
     """When the change to this service started."""
-    message: str = ""
+    message: Text = ""
     """What the service is waiting for."""
     is_retained: bool = False
     """Whether the stack's rollback leaves the service unchanged and only waits for its update to
@@ -137,7 +138,7 @@ class PartialRollback(Struct, frozen=True, kw_only=True):
     """The subset of `services` that has failed on that version."""
     rollback_to: int = 0
     """The stack revision that a manual rollback should target to restore the skipped services."""
-    message: str = ""
+    message: Text = ""
     """Explains why each service was not rolled back, and which services are down."""
 
 
@@ -160,9 +161,9 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """A failure pauses the update instead of rolling it back."""
     failed: str = ""
     """The service that caused the update to fail."""
-    reason: str = ""
+    reason: Text = ""
     """Why the update failed."""
-    message: str = ""
+    message: Text = ""
     """The progress of the update."""
     prune: bool = False
     """Networks that are no longer in the spec are removed as well."""

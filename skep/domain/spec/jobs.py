@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.tasktext import Text
 
 
 class Overlap(enum.Enum):
@@ -62,7 +63,7 @@ class Run(Struct, frozen=True, kw_only=True):
     finished_at_ns: int | None = None
     exit_code: int | None = None
     """Exit code of the first task that failed permanently. Set when the run finishes."""
-    message: str = ""
+    message: Text = ""
     """For a waiting run, the tasks that it is waiting for."""
     is_exclusive: bool = False
     """The run must not overlap with another run of the job."""

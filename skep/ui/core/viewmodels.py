@@ -252,7 +252,7 @@ def build_task(task: Task) -> TaskModel:
         node=task.node_id or "",
         revision=task.revision,
         since=to_seconds(status_ns),
-        error=describe_status(task.status) if task.status.is_unready else task.status.error,
+        error=str(describe_status(task.status) if task.status.is_unready else task.status.error),
         is_at_work=task.is_active_job_task,
     )
 

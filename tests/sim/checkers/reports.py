@@ -12,6 +12,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Registry, Secret, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
+from skep.domain.tasktext import reveal
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -63,7 +64,7 @@ class ReportChecker:
             self._fail(f"{node} reports {task.name}, {OTHER_NODE}")
         for text in (status.message, status.error, status.written_file):
             if len(text) > _TEXT_LIMIT:
-                self._reject("status text", text)
+                self._reject("status text", reveal(text))
         for _, name in status.volumes:
             if not _VOLUME_NAME.fullmatch(name):
                 self._reject("volume name", name)

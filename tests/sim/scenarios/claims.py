@@ -26,6 +26,7 @@ from skep.domain.rows.operations import (
     OperationWait,
     WaitReason,
 )
+from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.claims import on_node, on_volume, wait_for
@@ -131,7 +132,7 @@ class _Script:
             step.wait(wait_for(children[0], step.operation))
         return not children[0].is_finished
 
-    def _fail(self, step: Step[Any], error: str) -> None:
+    def _fail(self, step: Step[Any], error: Text) -> None:
         if step.operation.warning:
             self._world.problem(f"violation: operation {step.id} {HALF_A_STEP}")
         step.finish(error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -20,13 +21,16 @@ from skep.domain.rows.nodes import (
     NodeRole,
 )
 from skep.domain.rows.objects import TaskStatus
+from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
 from skep.domain.spec.service import ENGINES
+from skep.domain.tasktext import Text, quote
 from skep.errors import CallError, StreamBroken
 from skep.manager.api.logs.service import PUBLISH
 from skep.manager.orchestration.endpoints.service import METHOD as FOLLOW
 from skep.manager.server.node import SESSION
 from skep.runtime.env import Env, Stream
+from skep.worker.engine.core.causes import quote_with_cause
 from tests.sim.environment.identities import CLUSTER
 from tests.support.problems import cause_of
 
@@ -281,20 +285,22 @@ class Agent:
             self._agents.output[task.id] = behavior.output
         match behavior:
             case Reject(error) if order(status.state) < order(TaskState.STARTING):
-                advance(TaskState.REJECTED, error=error, cause=cause_of(error, is_started=False))
+                cause: Cause | None = cause_of(error, is_started=False)
+                advance(TaskState.REJECTED, error=quote_with_cause(error, cause), cause=cause)
             case Hold(state, message) if order(state) < order(TaskState.READY):
-                advance(state, message=message)
+                advance(state, message=quote(message))
             case _ if task.desired_state is DesiredState.READY:
                 advance(TaskState.READY)
             case Hold(state, message):
-                advance(state, message=message)
+                advance(state, message=quote(message))
             case Exit(code, after_s, error) if self._is_due(task.id, after_s):
                 error = error or (f"task: non-zero exit ({code})" if code else "")
                 state = TaskState.FAILED if error else TaskState.COMPLETE
                 cause = cause_of(error) if error else None
                 is_healthy = not error.startswith("unhealthy: ")
+                text = _quote_details(error, cause)
                 advance(
-                    state, exit_code=code, error=error, cause=cause, pid=None, is_healthy=is_healthy
+                    state, exit_code=code, error=text, cause=cause, pid=None, is_healthy=is_healthy
                 )
             case _:
                 advance(TaskState.RUNNING, pid=4000 + task.slot)
@@ -359,6 +365,15 @@ class Agent:
                     applied_version=version,
                 )
                 await _send(stream, endpoints.NetproxyMessage(diagnosis=diagnosis))
+
+
+def _quote_details(error: str, cause: Cause | None) -> Text:
+    """Mark the part of a scripted error that a real agent would take from the task."""
+    if output := error.startswith("unhealthy: ") and error.removeprefix("unhealthy: "):
+        return "unhealthy: " + quote(output, "health check failed")
+    own_words = re.match(r"task: non-zero exit \(\d+\)(: )?|", error)
+    assert own_words is not None
+    return own_words[0] + quote_with_cause(error[own_words.end() :], cause)
 
 
 async def _send(stream: Stream, message: Struct) -> None:

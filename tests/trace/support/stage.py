@@ -52,6 +52,7 @@ from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, Writer, o
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ENGINES, NetworkSpec, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
+from skep.domain.tasktext import reveal
 from skep.manager.api.control.core import services, stacks
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.database.reconciler.index import LiveIndex
@@ -521,7 +522,7 @@ class Stage:
             elif isinstance(row, Service) and row.update is not None:
                 before = old.update if isinstance(old, Service) else None
                 if before is None or before.state is not row.update.state:
-                    text = row.update.message
+                    text = reveal(row.update.message)
                     for task_id, name in self._names.items():
                         text = text.replace(f"{name[:-1]} ({task_id[:12]})", name)
                     self._record(f"{row.name} {row.update.state.value}: {text}")

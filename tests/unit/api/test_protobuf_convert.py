@@ -29,6 +29,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.pool import StorageReport
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
+from skep.domain.tasktext import reveal_task_text
 from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, minimal_instance
 
@@ -60,7 +61,7 @@ def _normalize(value: Any) -> Any:
 @deep
 @given(data=st.data())
 def test_every_type_round_trips_through_protobuf(kind: type[Struct], data: st.DataObject) -> None:
-    value = data.draw(any_of(kind))
+    value = reveal_task_text(data.draw(any_of(kind)))
     assert protobuf_convert.decode(kind, protobuf_convert.encode(value)) == _normalize(value)
 
 

@@ -13,6 +13,7 @@ from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.sleep import SleepStatus
+from skep.domain.tasktext import quote
 from skep.errors import Rejected, Retryable
 from skep.explain.transitions import describe_service
 from skep.manager.api.control.core.services import update_service
@@ -53,7 +54,7 @@ class Queue:
     async def read(self, _: object, source: QueueSource, __: object) -> int:
         self.sources.append(source)
         if self.length is None:
-            raise Retryable("wrong password hunter2")
+            raise Retryable(quote("wrong password hunter2"))
         return self.length
 
     def expect(self, length: int | None, replicas: int) -> None:

@@ -25,6 +25,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
+from skep.domain.tasktext import reveal
 from skep.explain.conditions import describe_status
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import STACK, Shell, columns
@@ -224,7 +225,9 @@ def test_automatic_rollback_exits_with_6_and_shows_recent_logs(release: Release)
 
 def test_unreadable_logs_are_reported(release: Release) -> None:
     task = release.cluster.task("web.1")
-    lines = evidence(task, (), {str(task.node_id): "w1"}, describe_status(task.status), "no answer")
+    lines = evidence(
+        task, (), {str(task.node_id): "w1"}, reveal(describe_status(task.status)), "no answer"
+    )
     assert lines == [f"cannot read the recent logs of {task.name} on w1: no answer"]
 
 

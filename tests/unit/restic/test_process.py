@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from skep.domain.tasktext import error_text, reveal
 from skep.restic.backend import SYSTEM_PATH, Backend
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits, start_process
@@ -57,7 +58,10 @@ def test_outcome(stderr: str, ending: str, failure: Failure | None) -> None:
 
 
 def test_messages_are_redacted_and_bounded() -> None:
-    message = str(run("Fatal: \x1b" + "hunter2" * 1000, "exit 1"))
+    error = run("Fatal: \x1b" + "hunter2" * 1000, "exit 1")
+    assert error is not None
+    assert str(error) == "restic failed: [redacted]"
+    message = reveal(error_text(error))
     assert message.startswith("restic failed: ?[redacted]")
     assert "hunter" not in message
     assert len(message) < 500

@@ -11,6 +11,7 @@ from skep.domain import dumpfile
 from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.logs import LogStream
+from skep.domain.tasktext import Text, quote
 from skep.errors import Rejected
 from skep.restic.runner import Restic
 from skep.runtime.env import Env
@@ -49,8 +50,8 @@ _LOAD = _CHOOSE_SHELL + '$shell -c "$1" || exit\necho "$2 $(wc -c)"'
 class CommandFailed(Rejected):
     """A dump or restore command failed. `output` is the end of its stderr."""
 
-    def __init__(self, summary: str, output: str) -> None:
-        super().__init__(f"{summary}\n{output}".strip())
+    def __init__(self, summary: Text, output: Text) -> None:
+        super().__init__(summary + "\n" + output if output else summary)
         self.summary = summary
         self.output = output
 
@@ -129,16 +130,16 @@ class _Command:
         except TimeoutError:
             raise self.error(f"wrote nothing for {silence_s:g} s") from None
 
-    def error(self, problem: str) -> CommandFailed:
+    def error(self, problem: Text) -> CommandFailed:
         """Return an error that includes the end of the command's stderr."""
         stderr = self._stderr.decode(errors="replace").strip()
-        return CommandFailed(f"the {self._name} command {problem}", stderr)
+        return CommandFailed(f"the {self._name} command " + problem, quote(stderr))
 
     async def _read(self) -> bytes | None:
         while True:
             output = await self.execution.receive()
             if output.problem:
-                raise self.error(f"failed: {output.problem}")
+                raise self.error("failed: " + quote(output.problem))
             if output.exit_code:
                 raise self.error(f"exited with code {output.exit_code}")
             if output.exit_code == 0:

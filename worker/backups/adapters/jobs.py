@@ -28,6 +28,7 @@ from skep.domain.messages.backups import (
 from skep.domain.messages.execution import ExecOutput, ExecSpec
 from skep.domain.messages.logs import LogStream
 from skep.domain.spec.stopping import StopPolicy
+from skep.domain.tasktext import quote, reveal
 from skep.domain.volumes import volume_name_problem
 from skep.errors import CallError, Fatal, Rejected, Retryable
 from skep.restic.backend import SYSTEM_PATH
@@ -50,6 +51,7 @@ from skep.worker.backups.adapters.protocol import (
 )
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.process.adapters import programs
 from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Engine, Execution
@@ -175,10 +177,10 @@ class BackupJobs:
                 async for chunk in chunks:
                     yield ExecOutput(data=chunk)
         except dumps.CommandFailed as error:
-            yield ExecOutput(stream=LogStream.STDERR, data=error.output.encode())
+            yield ExecOutput(stream=LogStream.STDERR, data=reveal(error.output).encode())
             last = ExecOutput(problem=error.summary)
         except (Rejected, Retryable, Fatal, CallError, OSError) as error:
-            last = ExecOutput(problem=str(error) or type(error).__name__)
+            last = ExecOutput(problem=quote_error(error, "the job failed on its node"))
         yield last
 
     async def _report(
@@ -189,11 +191,12 @@ class BackupJobs:
         except (ResticError, CommandFailed) as error:
             details = BackupJobFailure(
                 failure=error.failure.value if isinstance(error, ResticError) else "",
+                summary=error.summary,
                 output=error.output[:FAILURE_OUTPUT_LIMIT],
             )
             outputs = [ExecOutput(data=codec.encode(details)), ExecOutput(problem=error.summary)]
         except (Rejected, Retryable, Fatal, CallError, OSError) as error:
-            outputs = [ExecOutput(problem=str(error) or type(error).__name__)]
+            outputs = [ExecOutput(problem=quote_error(error, "the job failed on its node"))]
         result = outputs[-1].problem or "done"
         log.log(
             logging.DEBUG if job.action is BackupAction.LIST_RETAINED else logging.INFO,
@@ -324,11 +327,10 @@ async def _read_result(job: BackupJob, streams: Streams, reaped: asyncio.Event) 
     await reaped.wait()
     if not output:
         errors = (await streams.outputs[LogStream.STDERR].read()).decode(errors="replace")
-        log.warning("volume=%s helper=failed why=%r", job.volume, errors[-2000:])
-        raise Rejected("the backup process exited unexpectedly; see the agent's log")
+        raise Rejected("the backup process exited unexpectedly: " + quote(errors[-2000:].strip()))
     response = msgspec.json.decode(output, type=HelperResponse)
     if response.failure is not None:
         raise ResticError(response.failure, response.problem)
     if response.result is None:
-        raise Rejected(f"volume {job.volume}: {response.problem}")
+        raise Rejected(f"volume {job.volume}: " + quote(response.problem, "the job failed"))
     return response.result

@@ -7,10 +7,21 @@ from typing import NamedTuple
 
 from skep.domain.base import pairs
 from skep.domain.rows.problems import Cause, ProblemCode
+from skep.domain.tasktext import PLACEHOLDER, Text, error_text, quote, reveal
 from skep.errors import Rejected, Retryable
 
 # Matches the wording of both runtimes and shells. Small images often do not include curl.
 _NO_HEALTH_EXECUTABLE = re.compile(r"executable file not found|\w: (?:command )?not found")
+_SUMMARIES = {
+    ProblemCode.PORT_HELD: "a port is in use on the node",
+    ProblemCode.NO_IMAGE: "image not found",
+    ProblemCode.WRONG_PLATFORM: "the image does not support the node's platform",
+    ProblemCode.NO_EXECUTABLE: "executable not found on the node",
+    ProblemCode.NO_IMAGE_EXECUTABLE: "executable not found in the image",
+    ProblemCode.OUT_OF_MEMORY: "out of memory",
+    ProblemCode.OUT_OF_PROCESSES: "process limit reached",
+    ProblemCode.INTERRUPTED: "stopped from outside Skep",
+}
 
 
 class TaskRejected(Rejected):
@@ -32,7 +43,7 @@ class TaskBlocked(Retryable):
 class Explanation(NamedTuple):
     """What is known about a task's exit, besides its exit code."""
 
-    text: str
+    text: Text
     cause: Cause | None = None
 
 
@@ -47,9 +58,27 @@ def cause_of(error: BaseException) -> Cause | None:
     return error.cause if isinstance(error, TaskRejected | TaskBlocked) else None
 
 
-def classify_health_failure(output: str) -> Cause | None:
+def quote_error(error: BaseException, summary: str = PLACEHOLDER) -> Text:
+    """Return the message of an error from work on a task or its files.
+
+    Engines and tools quote commands, environment variables, paths and output without delimiting
+    them. The whole message is therefore task text, unless it marks its quotations itself.
+
+    Args:
+        error: The error.
+        summary: The message's summary, unless the error has a cause that is more specific.
+    """
+    return quote_with_cause(error_text(error) or type(error).__name__, cause_of(error), summary)
+
+
+def quote_with_cause(text: Text, cause: Cause | None, summary: str = PLACEHOLDER) -> Text:
+    """Mark an engine's text as task text, and summarize it by its cause if possible."""
+    return quote(text, _SUMMARIES.get(cause.code, summary) if cause else summary)
+
+
+def classify_health_failure(output: Text) -> Cause | None:
     """Return the cause of a failed health check, or None if its output is not recognized."""
-    is_missing = _NO_HEALTH_EXECUTABLE.search(output) is not None
+    is_missing = _NO_HEALTH_EXECUTABLE.search(reveal(output)) is not None
     return Cause(code=ProblemCode.NO_HEALTH_EXECUTABLE) if is_missing else None
 
 

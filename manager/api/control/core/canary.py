@@ -57,9 +57,9 @@ def _find_release(tx: Transaction, ref: str, revision: int | None) -> tuple[Serv
         raise failed_precondition(f"service {service.name!r} is being removed")
     if service.canary is None:
         last = None if service.update is None else service.update.canary
-        detail = f"; the last one ended with: {last.verdict}" if last and last.verdict else ""
+        detail = "; the last one ended with: " + last.verdict if last and last.verdict else ""
         raise failed_precondition(
-            f"service {service.name!r} has no canary or blue-green release in progress{detail}"
+            f"service {service.name!r} has no canary or blue-green release in progress" + detail
         )
     if revision is not None and revision != service.revision:
         raise failed_precondition(

@@ -238,7 +238,7 @@ def _simulate_placement(
         result["tasks"] = int(result["tasks"]) + 1
         if placement.node_id is None and placement.problem is not NO_PORT_YET:
             result["unplaced"] = int(result["unplaced"]) + 1
-            result["problem"] = "" if placement.problem is None else placement.problem.text
+            result["problem"] = "" if placement.problem is None else str(placement.problem.text)
     return results
 
 

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.tasktext import reveal
 from skep.listing.docker import timestamp
 from skep.manager.api.dockerapi.core.specs import spec_of_task
 from skep.manager.database.store.core.tables import View
@@ -62,7 +63,7 @@ def state_object(view: View, task: Task) -> dict[str, Any]:
         "Pid": (task.status.pid or 0) if is_running else 0,
         "ExitCode": task.status.exit_code or 0,
         # An engine reports only failures to start here.
-        "Error": task.status.error if task.status.exit_code is None else "",
+        "Error": reveal(task.status.error) if task.status.exit_code is None else "",
         "StartedAt": timestamp(started_at_ns) if started_at_ns else _NEVER,
         "FinishedAt": timestamp(task.status.since_ns) if task.is_terminal else _NEVER,
     }

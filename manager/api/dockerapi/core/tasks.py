@@ -10,6 +10,7 @@ import msgspec
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.service import PROCESS
+from skep.domain.tasktext import reveal
 from skep.explain.conditions import describe_status
 from skep.listing.docker import metadata, port_objects, timestamp
 from skep.manager.api.dockerapi.core.networks import (
@@ -125,10 +126,10 @@ def _status(view: View, task: Task) -> dict[str, Any]:
     result: dict[str, Any] = {
         "Timestamp": timestamp(task.lost_at_ns or status.since_ns or task.updated_at_ns),
         "State": task_state(task),
-        "Message": "node is not responding" if is_lost else describe_status(status),
+        "Message": "node is not responding" if is_lost else reveal(describe_status(status)),
     }
     if status.error:
-        result["Err"] = status.error
+        result["Err"] = reveal(status.error)
     if task.node_id is not None and order(status.state) >= _STARTED:
         result["ContainerStatus"] = {
             "ContainerID": container_id(task),

@@ -19,7 +19,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from skep.domain.base import decoder, encode
 from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryScope, Subject
+from skep.domain.tasktext import TaskText, Text
 from skep.manager.cluster.timeseries.core import downsampling
 from skep.manager.cluster.timeseries.core.minutes import (
     MINUTE_S,
@@ -148,7 +150,14 @@ class Database:
             self._db.executemany(
                 "INSERT INTO marks VALUES (?, ?, ?, ?, ?, ?)",
                 [
-                    (mark.at_s, mark.kind, mark.text, mark.service, mark.node, mark.revision)
+                    (
+                        mark.at_s,
+                        mark.kind,
+                        _pack(mark.text),
+                        mark.service,
+                        mark.node,
+                        mark.revision,
+                    )
                     for mark in marks
                 ],
             )
@@ -319,9 +328,25 @@ class Database:
             (since_s, not names, *[json.dumps(names)] * 2),
         ).fetchall()
         return tuple(
-            Annotation(at_s=at, kind=what, text=text, service=service, node=node, revision=revision)
+            Annotation(
+                at_s=at,
+                kind=what,
+                text=_unpack(text),
+                service=service,
+                node=node,
+                revision=revision,
+            )
             for at, what, text, service, node, revision in reversed(rows)
         )
+
+
+def _pack(text: Text) -> str | bytes:
+    """Return the value of the `text` column, which is a blob if it contains task text."""
+    return text if isinstance(text, str) else encode(text)
+
+
+def _unpack(value: str | bytes) -> Text:
+    return value if isinstance(value, str) else decoder(TaskText)(value)
 
 
 def _get_tier(query: RangeQuery) -> str:

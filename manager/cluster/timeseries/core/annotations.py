@@ -8,6 +8,7 @@ from skep.domain.messages.history import Annotation
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.rows.states import TaskState
+from skep.domain.tasktext import Text
 
 RELEASE, ROLLBACK, SCALED, CRASH = "release", "rollback", "scaled", "crash"
 DRAINED, ACTIVE, LOST, BACK = "drained", "active", "lost", "back"
@@ -35,7 +36,7 @@ def annotation_for(
 
 
 def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotation | None:
-    def mark(what: str, text: str, revision: int = 0) -> Annotation:
+    def mark(what: str, text: Text, revision: int = 0) -> Annotation:
         text = text[:TEXT_LIMIT]
         return Annotation(at_s=at_s, kind=what, text=text, service=new.name, revision=revision)
 
@@ -44,7 +45,7 @@ def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotat
     if new.task_revision != old.task_revision:
         update, text = new.update, f"revision {new.revision}"
         if update is not None and update.state.is_rollback:
-            return mark(ROLLBACK, f"{text}: {update.reason or update.message}", new.revision)
+            return mark(ROLLBACK, f"{text}: " + (update.reason or update.message), new.revision)
         return mark(RELEASE, text, new.revision)
     before, after = old.spec.replicas, new.spec.replicas
     return mark(SCALED, f"{before} to {after} replicas") if before != after else None

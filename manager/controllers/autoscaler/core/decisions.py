@@ -13,6 +13,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.users import User
 from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.autoscale import AutoscaleSpec
+from skep.domain.tasktext import Text, join_text
 from skep.manager.controllers.autoscaler.core.queues import is_suspended
 from skep.manager.controllers.autoscaler.core.recommender import (
     PERIOD_S,
@@ -40,7 +41,7 @@ class Decision(NamedTuple):
     replicas: int
     reason: str = ""
     limit: str = ""
-    missing_data: str = ""
+    missing_data: Text = ""
     is_queue_idle: bool = False
 
 
@@ -63,7 +64,7 @@ class Decider:
         self._reported_at = -math.inf
         self.record_queue(None, "it has not been read yet")
 
-    def record_queue(self, length: int | None, problem: str = "") -> None:
+    def record_queue(self, length: int | None, problem: Text = "") -> None:
         """Record the latest queue length, or None and the reason why it is unknown."""
         if self.policy.queue is not None:
             target = self.policy.queue.target
@@ -112,8 +113,8 @@ class Decider:
             self._empty_s += PERIOD_S
         return queue.is_complete and self._empty_s > self.policy.idle_timeout_ns / SECOND_NS
 
-    def _describe_gap(self, now: float, service: Service, samples: Sequence[Sample]) -> str:
-        problems = [f"{s.metric.value} is unknown: {s.problem}" for s in samples if s.problem]
+    def _describe_gap(self, now: float, service: Service, samples: Sequence[Sample]) -> Text:
+        problems = [f"{s.metric.value} is unknown: " + s.problem for s in samples if s.problem]
         if not problems:
             self._missing_since, self._reported_at = math.inf, -math.inf
             return ""
@@ -123,7 +124,7 @@ class Decider:
         if is_throttled or now - self._missing_since < REPORT_AFTER_S:
             return reported
         self._reported_at = now
-        return "; ".join(problems)
+        return join_text("; ", problems)
 
 
 def write_decision(tx: Transaction, evaluated: Service, decision: Decision) -> None:

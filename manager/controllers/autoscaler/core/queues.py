@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
 from skep.domain.spec.service import Resources
 from skep.domain.storage import storage_of
+from skep.domain.tasktext import Text
 from skep.errors import Retryable
 from skep.manager.controllers.autoscaler.core.samples import NO_READY_TASK
 from skep.manager.database.store.core.authors import act_for
@@ -51,7 +52,7 @@ def list_sources(view: View, service: Service, watcher: Service | None) -> list[
     if watcher is not None and _is_obsolete(view, watcher):
         watcher = None
     if watcher is not None and (failure := _find_failure(view, watcher)):
-        raise Retryable(f"its queue watcher, which requires /bin/sh, failed: {failure[:200]}")
+        raise Retryable("its queue watcher, which requires /bin/sh, failed: " + failure[:200])
     tasks = list(filter(is_running, view.tasks_of_service((watcher or service).id)))
     revisions = {
         number: latest_revision(view, service.id, service.task_revision if watcher else number)
@@ -108,7 +109,7 @@ def _is_obsolete(view: View, watcher: Service) -> bool:
     return is_suspended(view, watcher) or not needs_watcher(view, service)
 
 
-def _find_failure(view: View, watcher: Service) -> str:
+def _find_failure(view: View, watcher: Service) -> Text:
     """Return why a watcher has stopped, or "" if it has not."""
     assert watcher.one_off is not None, watcher.id
     for task in view.tasks_of_service(watcher.id):

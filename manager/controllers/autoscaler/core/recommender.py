@@ -15,6 +15,7 @@ from typing import NamedTuple
 from skep.domain.base import SECOND_NS
 from skep.domain.options.values import duration_text
 from skep.domain.spec.autoscale import TOLERANCE, AutoscaleSpec
+from skep.domain.tasktext import Text
 
 PERIOD_S = 5.0
 """The time between two samples."""
@@ -44,7 +45,7 @@ class Sample(NamedTuple):
     """The load that one replica should handle."""
     is_complete: bool = True
     """If false, `total` is only a lower bound."""
-    problem: str = ""
+    problem: Text = ""
     """Why the sample is incomplete, unless that is expected."""
 
 

@@ -41,6 +41,6 @@ def observe_backups(view: View, now_ns: int) -> Iterator[Condition]:
         elif is_node_down(view, health.node_id) and not health.is_corrupt:
             yield Condition(key, State.SUPPRESSED)
         else:
-            details = [health.reason, *details, "Details: skep backup status"]
+            details = [str(health.reason), *details, "Details: skep backup status"]
             title, stage = f"{subject} {problem}", problem if health.is_corrupt else ""
             yield Condition(key, State.FAILING, title, details.copy, FAILURE_DELAY_S, stage)

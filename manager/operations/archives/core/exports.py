@@ -21,6 +21,7 @@ from skep.domain.rows.operations import (
     WaitReason,
 )
 from skep.domain.spec.storage import BACKUP_LABEL
+from skep.domain.tasktext import Text, join_text
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
@@ -239,19 +240,22 @@ def record_sent(step: Step[BackupRun], had_writer: bool) -> None:
     step.update(export=replace(get_export(step.state), is_sent=True))
     if had_writer:
         warning = "the files are possibly inconsistent, because a task was using them"
-        step.write(warning="; ".join(filter(None, (step.operation.warning, warning))))
+        step.write(warning=join_text("; ", filter(None, (step.operation.warning, warning))))
 
 
 def finish(step: Step[BackupRun], failure: BackupFailed | None = None) -> None:
     """End an export. `failure` is that of an `after` command."""
     operation = step.operation
     is_done = get_export(step.state).is_sent or failure is not None
-    errors = operation.error or ("" if is_done else "it was interrupted"), str(failure or "")
+    errors = (
+        operation.error or ("" if is_done else "it was interrupted"),
+        failure.message if failure else "",
+    )
     warnings = operation.warning, steps.describe_pending_hooks(step.state)
-    step.finish("; ".join(filter(None, errors)), "; ".join(filter(None, warnings)))
+    step.finish(join_text("; ", filter(None, errors)), join_text("; ", filter(None, warnings)))
 
 
-def fail(step: Step[BackupRun], error: str) -> None:
+def fail(step: Step[BackupRun], error: Text) -> None:
     """End an export with an error, after undoing its steps if possible."""
     if step.phase in (OperationPhase.QUEUED, OperationPhase.REVERTING):
         finish(step, BackupFailed(error))

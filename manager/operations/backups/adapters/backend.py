@@ -12,6 +12,7 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamReque
 from skep.domain.messages.peers import StoreJob
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, RepositoryLocation
+from skep.domain.tasktext import edit_text, error_text, quote
 from skep.errors import CallError, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -61,10 +62,11 @@ class ResticBackend:
         try:
             await self._execs.run_on_node(stream, task.node_id, request, sessions)
         except (CallError, Rejected, StreamBroken) as error:
-            raise BackupFailed("it could not be run", printable(str(error)[:ERROR_LIMIT])) from None
+            detail = edit_text(error_text(error)[:ERROR_LIMIT], printable)
+            raise BackupFailed("it could not be run", detail) from None
         if stream.exit_code != 0:
             output = printable(stream.output.decode(errors="replace")).strip()
-            raise BackupFailed(f"exit code {stream.exit_code}", output)
+            raise BackupFailed(f"exit code {stream.exit_code}", quote(output))
 
     async def prepare(self, location: RepositoryLocation) -> None:
         async with self._open(location) as restic:
@@ -127,13 +129,13 @@ class ResticBackend:
 
     @contextlib.contextmanager
     def _translate_errors(self, location: RepositoryLocation) -> Iterator[None]:
-        """Raise BackupFailed, with file names, addresses and task output only in its detail."""
+        """Convert the errors of a job to BackupFailed."""
         try:
             yield
         except (ResticError, JobFailed) as error:
             raise self._describe(location, error) from None
         except CallError as error:
-            raise BackupFailed(error.message) from None
+            raise BackupFailed(error_text(error)) from None
 
     def _describe(
         self, location: RepositoryLocation, error: ResticError | JobFailed
@@ -148,7 +150,7 @@ class ResticBackend:
             )
         is_damage = failure in (Failure.DAMAGED, Failure.MISSING, Failure.WRONG_PASSWORD)
         return (RepositoryDamaged if is_damage else BackupFailed)(
-            error.summary, printable(error.output)
+            error.summary, edit_text(error.output, printable)
         )
 
 

@@ -25,6 +25,7 @@ from skep.domain.rows.backups import (
     BackupDestination,
     BackupEndpoint,
 )
+from skep.domain.tasktext import error_text, reveal
 from skep.errors import CallError
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
@@ -75,7 +76,9 @@ async def probe_destination(destination: BackupDestination, probe_id: str) -> tu
     except (TimeoutError, subprocess.TimeoutExpired):
         raise failed_precondition(f"cannot use {endpoint.url}: the test timed out") from None
     except (ResticError, CallError, OSError) as error:
-        raise failed_precondition(f"cannot use {endpoint.url}: {error}") from None
+        # Only admins test destinations, and the test involves no task.
+        reason = reveal(error_text(error))
+        raise failed_precondition(f"cannot use {endpoint.url}: {reason}") from None
 
 
 def _locate(endpoint: BackupEndpoint, credentials: BackupCredentials) -> Repository:

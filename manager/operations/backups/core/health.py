@@ -6,6 +6,7 @@ from skep.domain.base import replace
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
+from skep.domain.tasktext import join_text
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core import catalog
 from skep.manager.operations.backups.core.queue import is_running
@@ -73,5 +74,5 @@ def _assess(
         is_lost=is_lost,
         is_diverged=bool(divergence),
         anomaly=anomaly,
-        reason="; ".join(dict.fromkeys(filter(None, problems))),
+        reason=join_text("; ", dict.fromkeys(filter(None, problems))),
     )

@@ -17,6 +17,7 @@ from skep.domain.rows.backups import (
 )
 from skep.domain.rows.operations import Operation, OperationKind, OperationPriority
 from skep.domain.spec.backups import NODES_DESTINATION
+from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -35,10 +36,11 @@ ERROR_LIMIT = 1000
 
 
 class BackupFailed(Exception):
-    """A step of a backup failed. Only `detail` may contain task output or a server's response."""
+    """A step of a backup failed. `detail` is the output of a command, or a server's response."""
 
-    def __init__(self, message: str, detail: str = "") -> None:
+    def __init__(self, message: Text, detail: Text = "") -> None:
         super().__init__(message)
+        self.message = message
         self.detail = detail
 
 
@@ -190,7 +192,7 @@ def record_outcome(tx: Transaction, run: BackupRun, failure: BackupFailed | None
         attempted_at_ns=run.started_at_ns,
         due_at_ns=due_at_ns,
         failures=series.failures + 1 if failure and due_at_ns else 0,
-        error=str(failure)[:ERROR_LIMIT] if failure else "",
+        error=failure.message[:ERROR_LIMIT] if failure else "",
         error_detail=failure.detail[-ERROR_LIMIT:] if failure else "",
     )
     tx.update(finished)

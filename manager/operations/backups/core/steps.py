@@ -19,6 +19,7 @@ from skep.domain.rows.operations import (
 )
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.spec.storage import SHARED
+from skep.domain.tasktext import Text
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core import catalog, queue, runs, sources
@@ -194,7 +195,7 @@ def begin_attempt(step: Step[BackupRun], attempt_id: str) -> bool:
     return False
 
 
-def revert(step: Step[BackupRun], error: str) -> None:
+def revert(step: Step[BackupRun], error: Text) -> None:
     """Stop the job and undo its steps. Without an error, the run may be repeated afterward."""
     step.write(error=step.operation.error or error)
     step.update(successor_id="")
@@ -226,7 +227,7 @@ def start_check(step: Step[BackupRun]) -> bool:
 def finish(step: Step[BackupRun], failure: BackupFailed | None) -> None:
     """End a backup. Its error omits the output of commands, which viewers must not see."""
     runs.record_outcome(step.tx, step.state, failure)
-    step.finish(str(failure or ""), describe_pending_hooks(step.state))
+    step.finish(failure.message if failure else "", describe_pending_hooks(step.state))
 
 
 def requeue(step: Step[BackupRun], reason: str) -> None:
@@ -248,14 +249,16 @@ def finish_undo(step: Step[BackupRun], failure: BackupFailed | None) -> None:
         catalog.add_garbage(tx, series.id, series.repository)
     if operation.canceled_by:
         runs.skip_due(tx, series.id)
-        step.finish(operation.error, str(failure or describe_pending_hooks(step.state)))
+        step.finish(
+            operation.error, failure.message if failure else describe_pending_hooks(step.state)
+        )
     elif failure or operation.error:
         finish(step, failure or BackupFailed(operation.error))
     else:
         requeue(step, "the backup was interrupted by a leader change")
 
 
-def fail(step: Step[BackupRun], error: str) -> None:
+def fail(step: Step[BackupRun], error: Text) -> None:
     """End a backup with an error, after undoing its steps if possible."""
     if step.phase is OperationPhase.QUEUED:
         step.update(started_at_ns=step.tx.now_ns)

@@ -6,6 +6,7 @@ from skep.domain.base import replace
 from skep.domain.rows.moves import Evacuation
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.operations import OperationPhase
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_children, list_states
@@ -46,9 +47,9 @@ def _drain_if_empty(step: Step[Evacuation]) -> None:
         step.finish()
 
 
-def fail(step: Step[Evacuation], reason: str) -> None:
+def fail(step: Step[Evacuation], reason: Text) -> None:
     """End an evacuation without draining its node."""
-    step.finish(f"{reason}, so the node was not drained")
+    step.finish(reason + ", so the node was not drained")
 
 
 def cancel(step: Step[Evacuation], force: bool) -> None:

@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationClaim, OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.tasktext import Text
 from skep.explain.conditions import explain_status
 from skep.explain.operations import describe_wait
 from skep.manager.database.rpc.errors import failed_precondition
@@ -125,7 +126,7 @@ def finish_job(step: Step[VolumeMove], size_bytes: int) -> None:
         _switch(step)
 
 
-def fail(step: Step[VolumeMove], reason: str) -> None:
+def fail(step: Step[VolumeMove], reason: Text) -> None:
     """End a move while its volumes are on the source, and restart its services there."""
     tx, move = step.tx, step.state
     _remove_tasks(tx, _list_trials(step))
@@ -141,7 +142,7 @@ def fail(step: Step[VolumeMove], reason: str) -> None:
         # Nothing has taken the place of the files that the target has set aside.
         for copy in (row for row in volume.retained_copies if row.id == step.id):
             tx.update(with_retained(volume, set_expiry(copy, tx.now_ns, expires=copy.is_partial)))
-    step.finish(f"the data was not moved: {reason}")
+    step.finish("the data was not moved: " + reason)
 
 
 def cancel(step: Step[VolumeMove], force: bool) -> None:
@@ -253,9 +254,9 @@ def _is_unschedulable(step: Step[VolumeMove], task: Task) -> bool:
     return not task.node_id and bool(task.status.error) and step.elapsed_ns > SCHEDULING_NS
 
 
-def _describe_failure(view: View, move: VolumeMove, task: Task) -> str:
+def _describe_failure(view: View, move: VolumeMove, task: Task) -> Text:
     reason = explain_status(task.status)
-    return f"{task.name} failed on node {find(view, Node, move.target_id).name}: {reason}"
+    return f"{task.name} failed on node {find(view, Node, move.target_id).name}: " + reason
 
 
 # ------------------------------------------------------------------------------ the handover
@@ -356,12 +357,12 @@ def _await_start(step: Step[VolumeMove]) -> None:
         _revert(step, tasks, problem)
     elif problem or not starting:
         step.update(is_committed=True)
-        step.finish(problem and f"the data was moved, but {problem}")
+        step.finish(problem and "the data was moved, but " + problem)
     else:
         step.wait(OperationWait(reason=WaitReason.TASK_HEALTH, subject=min(starting)))
 
 
-def _find_start_problem(step: Step[VolumeMove], tasks: list[Task]) -> str:
+def _find_start_problem(step: Step[VolumeMove], tasks: list[Task]) -> Text:
     tx, move = step.tx, step.state
     target = tx.get(Node, move.target_id)
     if target is None or target.state is NodeState.DOWN:
@@ -377,7 +378,7 @@ def _find_start_problem(step: Step[VolumeMove], tasks: list[Task]) -> str:
     return ""
 
 
-def _revert(step: Step[VolumeMove], tasks: list[Task], reason: str) -> None:
+def _revert(step: Step[VolumeMove], tasks: list[Task], reason: Text) -> None:
     tx, move = step.tx, step.state
     for volume in planning.list_volumes(tx, move):
         tx.update(planning.relocate(volume, move.target_id, move.source_id))

@@ -14,6 +14,7 @@ from skep.domain.storage import (
     may_retain_anonymous_volumes,
     writable_storage_of,
 )
+from skep.domain.tasktext import Text
 from skep.domain.updates import find_overlap_obstacle
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core import claims
@@ -34,12 +35,12 @@ def list_claimed_services(view: View) -> set[str]:
     return {claim.key for claim in wanted if claim.resource is ClaimResource.SERVICE}
 
 
-def find_obstacle(view: View, snapshot: Snapshot) -> str:
+def find_obstacle(view: View, snapshot: Snapshot) -> Text:
     """Return why a service's tasks must stay where they are, or "" if they may be moved."""
     return _find_in_spec(snapshot) or _find_in_status(view, snapshot)
 
 
-def _find_in_spec(snapshot: Snapshot) -> str:
+def _find_in_spec(snapshot: Snapshot) -> Text:
     service, spec = snapshot.service, snapshot.spec
     tasks = [task for task in snapshot.tasks if task.is_wanted]
     if spec.has_members or is_numbered(spec) or snapshot.budget() is not None:
@@ -59,7 +60,7 @@ def _find_in_spec(snapshot: Snapshot) -> str:
     if is_one_shot or spec.task.restart.condition is RestartCondition.NONE:
         return "its tasks must run only once"
     obstacle = None if spec.update.order else find_overlap_obstacle(spec, tasks)
-    return f"its tasks must stop first, because it has {obstacle.what}" if obstacle else ""
+    return "its tasks must stop first, because it has " + obstacle.what if obstacle else ""
 
 
 def _find_in_status(view: View, snapshot: Snapshot) -> str:

@@ -19,6 +19,7 @@ from skep.domain.options.constraints import branch_of
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.rebalance import SkippedService, TaskMove
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.rebalance.core import eligibility
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
@@ -108,7 +109,7 @@ class Planner:
             count_loads(self._loads, snapshot.tasks, reader.without_storage, self._now_ns)
             if not eligibility.has_replicas(service):
                 continue
-            reason = "another operation is using it" if service.name in busy else ""
+            reason: Text = "another operation is using it" if service.name in busy else ""
             if reason := reason or eligibility.find_obstacle(view, snapshot):
                 self.skipped.append(SkippedService(name=service.name, reason=reason))
                 continue

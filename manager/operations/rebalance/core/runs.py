@@ -19,6 +19,7 @@ from skep.domain.rows.operations import (
     WaitReason,
 )
 from skep.domain.rows.rebalance import Rebalance, TaskMove
+from skep.domain.tasktext import Text
 from skep.explain.rebalance import describe_move
 from skep.manager.database.store.core.authors import SCHEDULE, author_of
 from skep.manager.database.store.core.tables import View
@@ -113,7 +114,7 @@ def advance(step: Step[Rebalance]) -> None:
         _plan_next(step)
 
 
-def fail(step: Step[Rebalance], reason: str) -> None:
+def fail(step: Step[Rebalance], reason: Text) -> None:
     """End the operation. A task that has not been replaced yet stays on its node."""
     if step.phase is OperationPhase.STARTING and (move := step.state.current) is not None:
         _record_outcome(step, steps.abandon_move(step.tx, move, reason))

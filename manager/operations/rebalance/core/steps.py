@@ -14,6 +14,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.rebalance import TaskMove
 from skep.domain.rows.states import DesiredState
+from skep.domain.tasktext import Text
 from skep.explain.text import format_duration
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -60,7 +61,7 @@ def advance_move(tx: Transaction, move: TaskMove, silent_ns: SilentNs) -> TaskMo
     return replace(move, finished_at_ns=tx.now_ns)
 
 
-def abandon_move(tx: Transaction, move: TaskMove, error: str) -> TaskMove:
+def abandon_move(tx: Transaction, move: TaskMove, error: Text) -> TaskMove:
     """Remove the provisional task of an unfinished move, and return the failed move."""
     if (new := tx.get(Task, move.replacement_id or "")) is not None:
         decision = Decision()
@@ -92,14 +93,14 @@ def is_stopping(tx: Transaction, move: TaskMove) -> bool:
     return snapshot.is_alive(task) and snapshot.now_ns < deadline_ns
 
 
-def _find_failure(view: View, snapshot: Snapshot, new: Task) -> str:
+def _find_failure(view: View, snapshot: Snapshot, new: Task) -> Text:
     node, policy = view.get(Node, new.target_node_id or ""), snapshot.spec.update
     if node is None or not accepts_tasks(node) or node.is_isolated:
         return "the destination is no longer available"
     if reason := snapshot.unfit_reason(node, new.revision):
         return reason
     if new.is_terminal or (new.node_id is None and new.status.error):
-        return f"its replacement failed: {new.status.error or new.status.state.value}"
+        return "its replacement failed: " + (new.status.error or new.status.state.value)
     timeout_ns = snapshot.start_bound_ns(new) + policy.healthy_deadline_ns + policy.monitor_ns
     if not is_running(new) and snapshot.now_ns >= new.created_at_ns + timeout_ns:
         return f"its replacement was not ready within {format_duration(timeout_ns)}"

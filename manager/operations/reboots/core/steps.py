@@ -26,6 +26,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.reboots import InterruptionKind, Reboot
+from skep.domain.tasktext import Text
 from skep.explain.operations import describe_wait
 from skep.explain.text import format_duration, join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
@@ -53,7 +54,7 @@ def advance(step: Step[Reboot]) -> None:
         _STEPS[step.phase](step, node)
 
 
-def fail(step: Step[Reboot], reason: str, *, keep_drained: bool = False) -> None:
+def fail(step: Step[Reboot], reason: Text, *, keep_drained: bool = False) -> None:
     """End a reboot, withdraw its order, and restore the node's availability by default."""
     node, warning = step.tx.get(Node, step.state.pending[0].id), ""
     if node is not None and node.reboot is not None:

@@ -19,6 +19,7 @@ from skep.domain.rows.pool import POOL_ID, EnableStorageRequest, StoragePool
 from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.spec.storage import SHARED
+from skep.domain.tasktext import Text
 from skep.errors import CallError
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
@@ -75,13 +76,13 @@ def find_job(step: Step[Recovery]) -> str | None:
     return status.find_next_image(step) if step.phase is OperationPhase.COPYING else None
 
 
-def fail(step: Step[Recovery], error: str) -> None:
+def fail(step: Step[Recovery], error: Text) -> None:
     """Skip the current image until a retry, or else try the step again.
 
     A recovery never gives up, because its services would then start without their data.
     """
     if image_id := find_job(step):
-        errors = (*step.state.image_errors, (image_id, error[: status.ERROR_LENGTH_LIMIT]))
+        errors = (*step.state.image_errors, (image_id, str(error)[: status.ERROR_LENGTH_LIMIT]))
         step.update(image_errors=errors)
     else:
         step.wait(OperationWait(reason=WaitReason.RETRY, detail=error))

@@ -17,6 +17,7 @@ from skep.domain.rows.restores import Restore
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import storage_of
+from skep.domain.tasktext import Text
 from skep.explain.copies import advise_recovery
 from skep.explain.operations import describe_progress, display_id
 from skep.explain.text import join_names
@@ -78,10 +79,10 @@ def _wait_for_restore(recovery: Operation, restores: list[Operation]) -> Operati
     return replace(claims.wait_for(row, recovery), detail=detail)
 
 
-def list_problems(step: Step[Recovery]) -> tuple[str, ...]:
+def list_problems(step: Step[Recovery]) -> tuple[Text, ...]:
     """Return the data that is missing, and what a user can do about it."""
     view, errors = step.tx, dict(step.state.image_errors)
-    problems = [
+    problems: list[Text] = [
         f"image {image.id} was not restored: {errors.get(image.id, 'no node has it')}; retry, or "
         "build and push it again"
         for image in _list_missing_images(view)
@@ -120,7 +121,7 @@ def _list_users(view: View, volume: Volume) -> set[str]:
     }
 
 
-def _find_restore_error(view: View, volume: Volume) -> str:
+def _find_restore_error(view: View, volume: Volume) -> Text:
     """Return the error of the latest restore of a volume that has failed, or ""."""
     failed = (
         row
@@ -177,7 +178,7 @@ def find_waiting_services(view: View) -> set[str]:
     return {*waiting, *(on_all_nodes & without_data)}
 
 
-def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
+def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> Text:
     nodes = ", ".join(sorted({lost.node_name for lost in volume.lost}))
     for lost in volume.lost:
         if not lost.prefers_backup and (finding := find_survivor(view, volume, lost.node_name)):
@@ -192,6 +193,6 @@ def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> str:
     reason = reason or (recovery.storage_error if volume.driver == SHARED else "")
     return (
         f"volume {volume.name}{f' of {nodes}' if nodes else ''} was not restored: "
-        f"{reason or 'it has no usable backup outside the old cluster'}; its tasks wait until you "
-        f"restore it, or {advice}"
+        + (reason or "it has no usable backup outside the old cluster")
+        + f"; its tasks wait until you restore it, or {advice}"
     )

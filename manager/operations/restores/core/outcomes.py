@@ -11,6 +11,7 @@ from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.operations import OperationPhase, OperationWait
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
+from skep.domain.tasktext import Text, join_text
 from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
@@ -38,9 +39,11 @@ def enter(step: Step[Restore], phase: OperationPhase, part_index: int = 0) -> No
     drop_claims(step)
 
 
-def warn(step: Step[Restore], warning: str) -> None:
+def warn(step: Step[Restore], warning: Text) -> None:
     """Add to what the user is told when the restore ends."""
-    step.write(warning="\n".join(filter(None, (step.operation.warning, warning)))[:TEXT_LIMIT])
+    step.write(
+        warning=join_text("\n", filter(None, (step.operation.warning, warning)))[:TEXT_LIMIT]
+    )
 
 
 def is_node_down(view: View, restore: Restore) -> bool:
@@ -133,7 +136,7 @@ def activate(step: Step[Restore]) -> None:
     holds.release(tx, step.id)
 
 
-def revert(step: Step[Restore], error: str) -> None:
+def revert(step: Step[Restore], error: Text) -> None:
     """Start undoing a restore. Services whose data is untouched start again immediately."""
     step.write(error=error[:TEXT_LIMIT])
     if step.phase is OperationPhase.QUEUED:
@@ -167,7 +170,7 @@ def cancel(step: Step[Restore], force: bool) -> None:
             abandon(step, "the restore was canceled with --force")
 
 
-def abandon(step: Step[Restore], reason: str) -> None:
+def abandon(step: Step[Restore], reason: Text) -> None:
     """Finish a restore that its node has not cleaned up. No task will use incomplete files."""
     restore = step.state
     if restore.is_swapped and restore.target is not RestoreTarget.SCRATCH:
@@ -177,10 +180,10 @@ def abandon(step: Step[Restore], reason: str) -> None:
     if step.operation.error and step.state.has_displaced_data:
         _mark_partial(step.tx, step.state, step.state.parts[0])
         _stop_users(step.tx, step.state)
-        warn(step, f"the previous data was not put back, so restore the volume again: {reason}")
+        warn(step, "the previous data was not put back, so restore the volume again: " + reason)
         finish(step, is_reverted=False)
     else:
-        warn(step, f"temporary files may remain on the node: {reason}")
+        warn(step, "temporary files may remain on the node: " + reason)
         finish(step)
 
 

@@ -6,6 +6,7 @@ from skep.domain.base import replace
 from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.tasktext import join_text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step
@@ -56,4 +57,4 @@ def restrict_target(step: Step[Restore], part: RestorePart) -> None:
     step.tx.update(replace(volume, restriction=restriction))
     if step.state.target is not RestoreTarget.SCRATCH:
         warning = f"like {part.source}, volume {volume.name} is only for {restriction.audience}"
-        step.write(warning="\n".join(filter(None, (step.operation.warning, warning))))
+        step.write(warning=join_text("\n", filter(None, (step.operation.warning, warning))))

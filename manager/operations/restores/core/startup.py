@@ -102,7 +102,7 @@ def _is_stable(
         has_given_up = not tasks and now_ns - (last.finished_at_ns or 0) >= MONITOR_NS
         if has_given_up or sum(task.slot == last.slot for task in failed) >= FAILURES_LIMIT:
             raise failed_precondition(
-                f"{last.name} failed with the restored data: {last.status.error}"
+                f"{last.name} failed with the restored data: " + last.status.error
             )
     limit_ns = START_LIMIT_NS + service.spec.task.run.start_bound_ns
     if tasks and step.elapsed_ns > limit_ns:

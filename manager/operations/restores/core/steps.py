@@ -18,6 +18,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.restores import Restore, RestoreTarget
+from skep.domain.tasktext import Text
 from skep.explain.operations import describe_wait
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
@@ -73,12 +74,12 @@ class Work(NamedTuple):
 class JobResult(NamedTuple):
     """The outcome of a job."""
 
-    error: str = ""
+    error: Text = ""
     is_interrupted: bool = False
     """Whether the job did not start or was cut off, so that it should be repeated."""
     is_corrupt: bool = False
     """Whether the node reports that the backup is corrupt."""
-    output: str = ""
+    output: Text = ""
     must_discard: bool = False
     """Whether nothing was staged, because the previous files must be deleted first."""
     retained: RetainedFiles | None = None
@@ -151,7 +152,7 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
         enter(step, OperationPhase.FLUSHING, restore.part_index)
 
 
-def fail(step: Step[Restore], error: str) -> None:
+def fail(step: Step[Restore], error: Text) -> None:
     """Respond to an error. Putting the previous data back is retried until it succeeds."""
     if step.phase is OperationPhase.REVERTING and step.state.has_displaced_data:
         _wait(step, OperationWait(reason=WaitReason.RETRY, detail=error))
@@ -314,7 +315,7 @@ def _watch_run(step: Step[Restore]) -> None:
         raise failed_precondition(f"{subject} was removed")
     if task.is_terminal or not task.is_wanted:
         reason = run.one_off.failure or task.status.error or "it exited"
-        raise failed_precondition(f"{subject} failed: {reason}")
+        raise failed_precondition(f"{subject} failed: " + reason)
     if step.phase is not OperationPhase.PREPARING:
         _await_job(step)
     elif task.status.is_available:

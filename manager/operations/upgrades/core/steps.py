@@ -17,6 +17,7 @@ from skep.domain.base import lookup, replace
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeState
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.upgrades import Upgrade, UpgradeTarget
+from skep.domain.tasktext import Text
 from skep.explain.operations import describe_wait
 from skep.explain.text import format_duration, join_names
 from skep.manager.database.rpc.errors import failed_precondition
@@ -40,10 +41,12 @@ def advance(step: Step[Upgrade]) -> None:
         _STEPS[step.phase](step, node)
 
 
-def fail(step: Step[Upgrade], reason: str) -> None:
+def fail(step: Step[Upgrade], reason: Text) -> None:
     """End an upgrade. The nodes that have been upgraded keep the new release."""
     step.update(needs_upload=False)
-    step.finish(f"{reason} (not completed: {join_names([row.name for row in step.state.pending])})")
+    step.finish(
+        reason + f" (not completed: {join_names([row.name for row in step.state.pending])})"
+    )
 
 
 def cancel(step: Step[Upgrade], force: bool) -> None:

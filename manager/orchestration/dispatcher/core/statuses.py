@@ -39,7 +39,6 @@ _MANAGER_CODES = (
 _TEXT = re.compile(f".{{0,{TEXT_LIMIT}}}")
 _FACTS = {
     "image": _TEXT,
-    "program": _TEXT,
     "limit": re.compile("[0-9]{1,19}"),
     "ports": re.compile("[0-9]{1,5}(?:,[0-9]{1,5}){0,99}"),
 }

@@ -20,6 +20,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
+from skep.domain.tasktext import Text
 from skep.explain.conditions import explain_status
 from skep.manager.orchestration.orchestrator.core.desired_slots import DesiredSlots, desired_slots
 from skep.manager.orchestration.orchestrator.core.plan import Plan
@@ -128,7 +129,7 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
         return
     if failure := _find_crash(track) or _find_overdue(track, canary, plan):
         task, problem = failure
-        plan.rollback_reason = f"task {task.name} ({task.id[:12]}) of the new revision {problem}"
+        plan.rollback_reason = f"task {task.name} ({task.id[:12]}) of the new revision " + problem
         plan.update = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
     elif (changed := _next_status(snapshot, status, track, plan)) != canary:
         is_proven = status.is_proven or (changed.phase is CanaryPhase.RUNNING and bool(track.slots))
@@ -203,7 +204,7 @@ def _find_single_writer_volume(snapshot: Snapshot) -> str:
     return ""
 
 
-def _find_crash(track: Track) -> tuple[Task, str] | None:
+def _find_crash(track: Track) -> tuple[Task, Text] | None:
     """Return a canary task that has exited or become unhealthy, unless its node is the cause."""
     for task in track.snapshot.tasks:
         status = task.status
@@ -211,13 +212,13 @@ def _find_crash(track: Track) -> tuple[Task, str] | None:
             continue
         detail = explain_status(status)
         if status.state in _EXITED and not is_done(track.snapshot, task):
-            return task, f"failed: {detail}"
+            return task, "failed: " + detail
         if status.state is TaskState.RUNNING and not status.is_healthy:
-            return task, f"became unhealthy: {detail}"
+            return task, "became unhealthy: " + detail
     return None
 
 
-def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task, str] | None:
+def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task, Text] | None:
     """Return a canary task that has missed the healthy deadline."""
     snapshot, slots = track.snapshot, track.desired.retained.values()
     limit_ns = snapshot.spec.update.healthy_deadline_ns
@@ -236,5 +237,8 @@ def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task,
         )
         if _is_due(snapshot.now_ns, since_ns + snapshot.start_bound_ns(task) + limit_ns, plan):
             detail = explain_status(task.status)
-            return task, f"did not become healthy within {limit_ns / SECOND_NS:g} s ({detail})"
+            return (
+                task,
+                f"did not become healthy within {limit_ns / SECOND_NS:g} s (" + detail + ")",
+            )
     return None

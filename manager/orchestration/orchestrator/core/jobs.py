@@ -196,7 +196,9 @@ class _RunReconciler:
         reason = last.error or last.message or last.state.value
         more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
         return replace(
-            finished, exit_code=last.exit_code, message=f"slot {failed[0]} failed: {reason}{more}"
+            finished,
+            exit_code=last.exit_code,
+            message=f"slot {failed[0]} failed: " + reason + f"{more}",
         )
 
     # --------------------------------------------------------------------------- one slot
@@ -362,7 +364,7 @@ class _RunReconciler:
         decision = plan.decide()
         decision.set_desired(old, DesiredState.SHUTDOWN, reason)
         new = replace(self._new_task(old.slot), attempt=old.attempt)
-        decision.create(replace(new, desired_state=DesiredState.READY), f"evicted: {reason}")
+        decision.create(replace(new, desired_state=DesiredState.READY), "evicted: " + reason)
 
     def _new_task(self, slot: int, node_id: NodeId | None = None) -> Task:
         new = self.snapshot.new_task(slot, self.run.revision, node_id)

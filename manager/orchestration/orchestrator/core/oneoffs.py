@@ -10,6 +10,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, TaskSpec
+from skep.domain.tasktext import Text
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.services.runs import NODE_RETURN_LIMIT_NS
@@ -46,7 +47,7 @@ def reconcile_one_off(snapshot: Snapshot) -> Plan:
     return plan
 
 
-def _find_failure(snapshot: Snapshot, task: Task, plan: Plan) -> str:
+def _find_failure(snapshot: Snapshot, task: Task, plan: Plan) -> Text:
     """Return why the task must be stopped, or "" if it may continue."""
     if task.node_id is None:
         is_late = _has_passed(snapshot, task.created_at_ns + PLACEMENT_LIMIT_NS, plan)

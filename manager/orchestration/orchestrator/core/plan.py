@@ -12,6 +12,7 @@ from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.command import task_weight
 
 
@@ -31,7 +32,7 @@ class Decision:
         self.created.append(task)
         self.notes.append(f"task={task.id} slot={task.name} to=new why={reason}")
 
-    def set_desired(self, task: Task, desired: DesiredState, reason: str) -> None:
+    def set_desired(self, task: Task, desired: DesiredState, reason: Text) -> None:
         """Set a task's desired state. An unassigned task that is stopped terminates immediately."""
         changed = replace(task, desired_state=desired)
         is_stopped = desired in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
@@ -53,7 +54,7 @@ class Decision:
             f"to={desired.value} why={reason}"
         )
 
-    def discard_provisional(self, task: Task, reason: str) -> None:
+    def discard_provisional(self, task: Task, reason: Text) -> None:
         """Remove a provisional task. It stops like any other task of its slot."""
         self.set_desired(task.as_regular(), DesiredState.REMOVE, reason)
 
@@ -88,7 +89,7 @@ class Plan:
     """Store time at which to run another pass even if nothing changes."""
     update: UpdateStatus | None = None
     """The service's new update status."""
-    rollback_reason: str | None = None
+    rollback_reason: Text | None = None
     """If set, requests a rollback to the spec from before the update, for this reason."""
     job: JobStatus | None = None
     """The service's new job status."""

@@ -16,6 +16,7 @@ from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
+from skep.domain.tasktext import Text
 from skep.explain.conditions import explain_status
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
@@ -65,7 +66,7 @@ class SlotUpdate:
     """Whether the slot is healthy but still within the monitor period."""
     recheck_at_ns: int | None = None
     """Time at which this state must be re-evaluated, even if no event occurs."""
-    reason: str = ""
+    reason: Text = ""
     cause: Cause | None = None
 
 
@@ -130,7 +131,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
         detail = explain_status(current.status)
         is_unready = current.status.is_unready
         failure = "did not become ready within " if is_unready else "did not become healthy within "
-        reason = f"{_label(current)} {failure}{limit_s:g} s ({detail})"
+        reason = f"{_label(current)} {failure}{limit_s:g} s (" + detail + ")"
         return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
     if current.pinned_node_id is not None and not _may_be_placed(current):
         # The new revision has failed only if it does not fit on any other node either.
@@ -369,7 +370,7 @@ def _healthy_update(
     )
 
 
-def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[str, Cause | None]:
+def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[Text, Cause | None]:
     """Return the message and cause of the update's failure in a slot, or ("", None)."""
     for task in slot.tasks:
         is_target = task.revision == snapshot.service.task_revision
@@ -380,11 +381,11 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[str,
             and _exited_early(snapshot, task, status)
         ):
             detail = explain_status(task.status)
-            return f"{_label(task)}: {detail}", task.status.cause
+            return f"{_label(task)}: " + detail, task.status.cause
     current = slot.current
     if is_given_up(current) and current.status.state in (TaskState.FAILED, TaskState.REJECTED):
         reason = current.status.error or current.status.state.value
-        return f"{_label(current)}: {reason}", current.status.cause
+        return f"{_label(current)}: " + reason, current.status.cause
     return "", None
 
 

@@ -189,7 +189,7 @@ def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
         # The old task will get a different successor, which needs capacity alongside it.
         plan.decide().set_desired(new, DesiredState.REMOVE, "its predecessor must move")
     elif new.is_terminal or problem:
-        reason = f"failed to prepare: {problem or new.status.error}"
+        reason = "failed to prepare: " + (problem or new.status.error)
         plan.decide().set_desired(new, DesiredState.SHUTDOWN, reason)
     elif new.status.state is TaskState.READY or not any(map(is_running, restarted)):
         decision = plan.decide()

@@ -28,6 +28,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
+from skep.domain.tasktext import Text, join_text
 from skep.manager.orchestration.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
 from skep.manager.orchestration.orchestrator.core.member_order import (
     deferred_leader_slot,
@@ -164,20 +165,22 @@ def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
 
 def _handle_failure(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
-) -> tuple[UpdateStatus, str | None]:
+) -> tuple[UpdateStatus, Text | None]:
     """Return the status of a failed update, and the rollback reason if the policy requires one."""
     reasons = [update.reason for update in updates if update.reason]
-    subjects = "; ".join(reasons[:NAMED_LIMIT]) or f"slots {_failed_slot_names(snapshot, status)}"
-    reason = f"failure or early termination of {subjects}"
+    subjects = (
+        join_text("; ", reasons[:NAMED_LIMIT]) or f"slots {_failed_slot_names(snapshot, status)}"
+    )
+    reason = "failure or early termination of " + subjects
     cause = next((update.cause for update in updates if update.cause is not None), None)
     status = replace(status, reason=reason, cause=cause)
-    explanation = f"due to {reason}"
+    explanation = "due to " + reason
     if status.state is UpdateState.ROLLBACK_STARTED:
-        paused, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {explanation}"
+        paused, message = UpdateState.ROLLBACK_PAUSED, "rollback paused " + explanation
     else:
-        paused, message = UpdateState.PAUSED, f"update paused {explanation}"
+        paused, message = UpdateState.PAUSED, "update paused " + explanation
         if status.policy.failure_action is FailureAction.ROLLBACK:
-            return status, f"update rolled back {explanation}"
+            return status, "update rolled back " + explanation
     return replace(status, state=paused, message=message, finished_at_ns=snapshot.now_ns), None
 
 
@@ -198,16 +201,17 @@ def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> b
 
 
 def _completed_status(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
+    message: Text
     if status.state is UpdateState.ROLLBACK_STARTED:
         state, message = UpdateState.ROLLBACK_COMPLETED, "rollback completed"
         if status.message:
-            message = f"{message} ({status.message})"
+            message = message + " (" + status.message + ")"
     else:
         state, message = UpdateState.COMPLETED, "update completed"
     if status.failed_slots:
         failed = f"failed slots: {_failed_slot_names(snapshot, status)}"
-        message = f"{message}; {failed}"
-        status = replace(status, reason="; ".join(filter(None, (status.reason, failed))))
+        message = message + f"; {failed}"
+        status = replace(status, reason=join_text("; ", filter(None, (status.reason, failed))))
     return replace(status, state=state, message=message, finished_at_ns=snapshot.now_ns)
 
 

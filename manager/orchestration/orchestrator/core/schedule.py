@@ -136,7 +136,7 @@ def _as_failed(run: Run, tasks: Sequence[Task], now_ns: int) -> Run:
         completed=len(done),
         exit_code=last.status.exit_code,
         finished_at_ns=now_ns,
-        message=f"slot {last.slot} had not completed when the next run was due: {reason}",
+        message=f"slot {last.slot} had not completed when the next run was due: " + reason,
     )
 
 

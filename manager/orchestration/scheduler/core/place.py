@@ -52,7 +52,7 @@ class Placement(Struct, frozen=True):
     @property
     def explanation(self) -> str:
         """The problem's message, or "" if there is no problem."""
-        return "" if self.problem is None else self.problem.text
+        return "" if self.problem is None else str(self.problem.text)
 
 
 def count_loads(

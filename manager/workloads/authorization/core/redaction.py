@@ -4,8 +4,7 @@ The caller's `Access` to each row depends only on who owns the row, and the sche
 level hides. A new response is therefore redacted without any code here. Redaction never depends on
 a hidden value, so a response cannot confirm a guess.
 
-A task's error can quote the output of a health check, hook or process, and the status messages of
-services, jobs and stacks repeat it. These messages therefore require the same permission as logs.
+Text from a task requires the same permission as its logs; see `skep.domain.tasktext`.
 An image's digests grant access to it in an engine's layer cache, so they are stripped from all text
 that the caller does not own.
 """
@@ -29,12 +28,11 @@ from skep.domain.messages.history import Annotation
 from skep.domain.messages.planning import PlannedService
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
-from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.updates import PartialRollback
 from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
 from skep.domain.spec.storage import Mount
+from skep.domain.tasktext import PLACEHOLDER, TaskText, drop_task_text
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.authorization.core.ownership import Owners
@@ -42,7 +40,6 @@ from skep.manager.workloads.authorization.core.ownership import Owners
 M = TypeVar("M", bound=Struct)
 R = TypeVar("R", bound=Object)
 
-HIDDEN = "details are visible only to users of this stack"
 _MAY_HOLD_TEXT = (str, tuple, Struct)
 # The types for which `Redactor.get_access` finds an owner. Others inherit the access.
 _OWNED = (Object, ServiceView, SecretView, Annotation, PlannedService)
@@ -276,82 +273,25 @@ def _strip(value: Any) -> Any:
 
 
 def _hide_output(value: Any) -> Any:
-    """Remove the text that may quote a task. Rows that `value` contained are already detached."""
+    """Remove all task text, and notes that are meant only for the stack's users.
+
+    Rows that `value` contained are already detached.
+    """
     match value:
-        case ServiceView() if value.problems:
-            # Problems are grouped by text, so even their number would leak information.
-            return replace(value, problems=(Problem(text=HIDDEN),))
-        case Annotation() if value.service:
-            return replace(value, text=value.kind, revision=0)
-    hide = _HIDE.get(type(value))
-    return value if hide is None else hide(value)
-
-
-def _hide_text(text: str) -> str:
-    return text and HIDDEN
-
-
-def _hide_task(task: Task) -> Task:
-    status = task.status
-    message = _hide_text(status.message)
-    status = replace(status, message=message, error=_hide_text(status.error), cause=None)
-    return replace(task, status=replace(status, check_error=_hide_text(status.check_error)))
-
-
-def _hide_service(service: Service) -> Service:
-    update, job = service.update, service.job
-    if update is not None:
-        reason = _hide_text(update.reason)
-        update = replace(update, message=reason or update.state.value, reason=reason, cause=None)
-    if job is not None:
-        runs = tuple(replace(run, message=_hide_text(run.message)) for run in job.runs)
-        job = replace(job, runs=runs)
-    if (status := service.autoscale) is not None:
-        status = replace(status, missing_data=_hide_text(status.missing_data))
-        service = replace(service, autoscale=replace(status, limit=_hide_text(status.limit)))
-    if (sleep := service.sleep) is not None:
-        sleep = replace(sleep, wake_blocker=_hide_text(sleep.wake_blocker))
-        service = replace(service, sleep=sleep)
-    if (one_off := service.one_off) is not None:
-        service = replace(service, one_off=replace(one_off, failure=_hide_text(one_off.failure)))
-    return replace(service, update=update, job=job)
-
-
-def _hide_stack(stack: Stack) -> Stack:
-    update = stack.update
-    if stack.watch is not None:
-        stack = replace(stack, watch=replace(stack.watch, failure=_hide_text(stack.watch.failure)))
-    if update is None:
-        return stack
-    reason = _hide_text(update.reason)
-    update = replace(
-        update,
-        message=reason or update.state.value,
-        reason=reason,
-        services=tuple(
-            replace(change, message=_hide_text(change.message)) for change in update.services
-        ),
-        partial=_hide_partial(update.partial),
-    )
-    return replace(stack, update=update)
-
-
-def _hide_stack_revision(revision: StackRevision) -> StackRevision:
-    return replace(
-        revision,
-        partial=_hide_partial(revision.partial),
-        message=_hide_text(revision.message),
-        failure=_hide_text(revision.failure),
-    )
-
-
-def _hide_partial(partial: PartialRollback | None) -> PartialRollback | None:
-    return None if partial is None else replace(partial, message=_hide_text(partial.message))
-
-
-_HIDE: dict[type[Object], Any] = {
-    Task: _hide_task,
-    Service: _hide_service,
-    Stack: _hide_stack,
-    StackRevision: _hide_stack_revision,
-}
+        case ServiceView():
+            # Problems are grouped by text, so their number and slots depend on the task's output.
+            problems = (
+                replace(problem, text=str(problem.text), slots=(), nodes=(), restarts=0)
+                if isinstance(problem.text, TaskText)
+                else problem
+                for problem in value.problems
+            )
+            value = replace(value, problems=tuple(dict.fromkeys(problems)))
+        case StackRevision():
+            value = replace(value, message="")
+        case Service(autoscale=autoscale, sleep=sleep) if autoscale or sleep:
+            # These fields describe the owner's quota.
+            autoscale = autoscale and replace(autoscale, limit=autoscale.limit and PLACEHOLDER)
+            sleep = sleep and replace(sleep, wake_blocker=sleep.wake_blocker and PLACEHOLDER)
+            value = replace(value, autoscale=autoscale, sleep=sleep)
+    return drop_task_text(value)

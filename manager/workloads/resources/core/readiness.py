@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Problem
+from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_status
 
 
@@ -21,7 +22,7 @@ def unready_tasks(tasks: Iterable[Task]) -> list[Task]:
 
 def readiness_problems(tasks: Iterable[Task], slots_limit: int) -> tuple[Problem, ...]:
     """Return each distinct output of a failing readiness check, with its first few slots."""
-    names: dict[str, list[str]] = {}
+    names: dict[Text, list[str]] = {}
     for task in unready_tasks(tasks):
         names.setdefault(describe_status(task.status), []).append(task.name)
     return tuple(

@@ -10,6 +10,7 @@ from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import ServicePrincipal, Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import PartialRollback
+from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
@@ -74,7 +75,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             tx.remove(StackRevision, row.id)
 
 
-def record_failure(tx: Transaction, stack: Stack, failure: str, *, is_fatal: bool = True) -> None:
+def record_failure(tx: Transaction, stack: Stack, failure: Text, *, is_fatal: bool = True) -> None:
     """Record why a stack's current revision failed, or clear its failure if `failure` is empty.
 
     A failure that is not fatal is shown in the history, but does not change the outcome.
@@ -82,7 +83,7 @@ def record_failure(tx: Transaction, stack: Stack, failure: str, *, is_fatal: boo
     row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     if row is not None and (failure or row.failure):
         at_ns = tx.now_ns if failure and is_fatal else None
-        tx.update(replace(row, failure=_one_line(failure), abandoned_at_ns=at_ns))
+        tx.update(replace(row, failure=edit_text(failure, _one_line), abandoned_at_ns=at_ns))
 
 
 def check_git_commit(commit: str) -> None:

@@ -18,6 +18,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.allocator.core.networks import vip_networks
 from skep.manager.orchestration.orchestrator.core.canary import (
@@ -250,8 +251,8 @@ def _group_errors_by_node(tasks: Iterable[tuple[Node | None, Task]]) -> tuple[Pr
 
     Nodes that do not accept tasks are skipped.
     """
-    causes: dict[str, Cause] = {}
-    names: dict[str, list[str]] = {}
+    causes: dict[Text, Cause] = {}
+    names: dict[Text, list[str]] = {}
     for node, task in tasks:
         if task.status.error and node is not None and accepts_tasks(node):
             causes.setdefault(task.status.error, task.status.cause or Cause())
@@ -353,7 +354,7 @@ def _problems(service: Service, tasks: tuple[Task, ...]) -> tuple[Problem, ...]:
     )
 
 
-def _replacement_reason(failed: Task | None, replacement: Task) -> str:
+def _replacement_reason(failed: Task | None, replacement: Task) -> Text:
     """Return the error of a replaced task, or "" if there is none.
 
     A restart loop is reported even without an error: the process may always exit with code 0, or
@@ -371,8 +372,8 @@ def _group_errors_by_slot(pairs: Iterable[tuple[Task, Task | None]]) -> tuple[Pr
 
     Each pair is a slot's current task and the task that holds its error.
     """
-    causes: dict[str, Cause] = {}
-    tasks: dict[str, list[Task]] = {}
+    causes: dict[Text, Cause] = {}
+    tasks: dict[Text, list[Task]] = {}
     for task, failed in pairs:
         if error := _replacement_reason(failed, task):
             causes.setdefault(error, (failed and failed.status.cause) or Cause())
@@ -499,7 +500,7 @@ def _job_problems(run: Run | None, tasks: tuple[Task, ...]) -> tuple[Problem, ..
     if run is None:
         return ()
     if run.message:
-        return (Problem(text=f"run {run.number}: {run.message}"),)
+        return (Problem(text=f"run {run.number}: " + run.message),)
     run_tasks = sorted(
         (t for t in tasks if t.run == run.number), key=lambda t: (t.created_at_ns, t.id)
     )

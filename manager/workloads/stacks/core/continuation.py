@@ -80,7 +80,7 @@ def _continue_watch(tx: Transaction, stack: Stack, watch: ReleaseWatch) -> int |
         try:
             check_late_rollback(step, tx, replace(stack, update=watch.release), caller)
         except CallError as error:
-            reason = f"{after.update.reason}; its rollback is not allowed: {error.message}"
+            reason = after.update.reason + f"; its rollback is not allowed: {error.message}"
             pause_release(tx, stack, watch, after.update.failed, reason)
             audit_deferred(tx, "AutomaticRollback", stack.name, error.message[:TEXT_LIMIT])
             return None
@@ -92,7 +92,7 @@ def _continue_watch(tx: Transaction, stack: Stack, watch: ReleaseWatch) -> int |
 def _pause(update: StackUpdate, denial: str, now_ns: int) -> StackUpdate:
     reason = f"its next step is not allowed: {denial}"
     if update.state.is_rollback:
-        message = f"{update.message}; the rollback is paused because {reason}"
+        message = update.message + f"; the rollback is paused because {reason}"
         return replace(
             update, state=UpdateState.ROLLBACK_PAUSED, finished_at_ns=now_ns, message=message
         )

@@ -18,7 +18,8 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
-from skep.explain.state import problems
+from skep.domain.tasktext import Text, join_text
+from skep.explain.state import problem_text
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
@@ -112,7 +113,7 @@ class DependencyChecker:
                 return ()
         return tuple(names)
 
-    def retained_failure(self, change: ServiceChange) -> str:
+    def retained_failure(self, change: ServiceChange) -> Text:
         """Return the failure reason of a service that was excluded from a rollback, or ""."""
         view = self.service(change.name)
         return self._failure_reason(change, view) if change.is_retained and view else ""
@@ -131,7 +132,7 @@ class DependencyChecker:
             self._stable_at_ns[name] = max(since_ns) + MIN_READY_NS if since_ns else 0
         return self._stable_at_ns[name]
 
-    def failure(self) -> tuple[str, str] | None:
+    def failure(self) -> tuple[str, Text] | None:
         """Return the failed service and the reason, or None if the update may still succeed.
 
         Optional dependencies are ignored.
@@ -150,7 +151,7 @@ class DependencyChecker:
         """Return whether a change is left over from an earlier update and no longer in the spec."""
         return self._update.state is UpdateState.UPDATING and change.name not in self.specs
 
-    def _failure_reason(self, change: ServiceChange, status: ServiceView) -> str:
+    def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
         update = status.service.update
         if self._is_healthy(status):
             is_rolled_back = status.service.is_rolled_back
@@ -181,7 +182,7 @@ class DependencyChecker:
         change = self._changes.get(name)
         return change is not None and change.is_waiting
 
-    def stuck_reason(self, change: ServiceChange) -> str:
+    def stuck_reason(self, change: ServiceChange) -> Text:
         """Return why a service's rollback is stuck, or "" if it can still succeed."""
         status = self.service(change.name)
         if status is None or self.is_done(change):
@@ -299,7 +300,7 @@ class DependencyChecker:
 
     # ---------------------------------------------------------------------------- deadlines
 
-    def _failed_dependency(self, change: ServiceChange) -> tuple[str, str] | None:
+    def _failed_dependency(self, change: ServiceChange) -> tuple[str, Text] | None:
         """Return a required dependency that can no longer be met and the reason, if any.
 
         A running job has no deadline.
@@ -321,7 +322,7 @@ class DependencyChecker:
                 return dependency.on, reason
         return None
 
-    def _timeout_reason(self, change: ServiceChange | None, status: ServiceView) -> str:
+    def _timeout_reason(self, change: ServiceChange | None, status: ServiceView) -> Text:
         """Return a message if an unhealthy service has missed its deadline, or "" otherwise."""
         if any(problem.cause.is_data_lost for problem in status.problems):
             # The release is not at fault. The time limit starts again when the task is placed.
@@ -330,7 +331,7 @@ class DependencyChecker:
             return ""
         limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS
         goal = "ready" if self._unready_tasks(status) else "healthy"
-        return f"not {goal} after {limit_s:g} s ({_problems(status) or 'still starting'})"
+        return f"not {goal} after {limit_s:g} s (" + (_problems(status) or "still starting") + ")"
 
     def _deadline_at_ns(self, change: ServiceChange | None, status: ServiceView) -> int:
         """Return the time by which a service must be healthy."""
@@ -362,5 +363,5 @@ def _has_deadline(status: ServiceView) -> bool:
     return not status.is_converged and not is_changing and not status.service.spec.mode.is_job
 
 
-def _problems(status: ServiceView) -> str:
-    return "; ".join(problems(status))
+def _problems(status: ServiceView) -> Text:
+    return join_text("; ", map(problem_text, status.problems))

@@ -20,6 +20,7 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
+from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -78,7 +79,7 @@ def with_completion(tx: Transaction, stack: Stack) -> Stack:
     return replace(stack, complete_revision=stack.revision) if is_complete else stack
 
 
-def find_failure(view: View, stack: Stack) -> str:
+def find_failure(view: View, stack: Stack) -> Text:
     """Return how a service has abandoned the stack's latest revision, or "" if none has.
 
     A user may have rolled the service back. In a Docker-deployed revision, its update may also have
@@ -102,7 +103,7 @@ def find_failure(view: View, stack: Stack) -> str:
         if service.update.state is UpdateState.PAUSED or (
             is_reverted and service.spec.task != spec.task
         ):
-            return f"{service.name}: {service.update.reason or service.update.message}"
+            return f"{service.name}: " + (service.update.reason or service.update.message)
     return ""
 
 

@@ -21,6 +21,7 @@ from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import has_writable_storage, write_same_storage
+from skep.domain.tasktext import Text
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.database.store.core.tables import View
@@ -99,14 +100,14 @@ def started_writers(view: View, stack: Stack, names: Iterable[str]) -> tuple[Ser
 
 
 def with_failure(
-    view: View, summary: PartialRollback, name: str, reason: str = ""
+    view: View, summary: PartialRollback, name: str, reason: Text = ""
 ) -> PartialRollback:
     """Add the failure of a retained service to the rollback summary, including its availability."""
     service = view.named(Service, name)
     if service is None or name not in summary.services or name in summary.failed:
         return summary
     state = "failed" if service.spec.mode.is_job else _availability(view, service)
-    message = f"{summary.message}; {name} {state}{f': {reason}' if reason else ''}"
+    message = summary.message + f"; {name} {state}" + (reason and ": " + reason)
     return replace(summary, failed=(*summary.failed, name), message=message)
 
 

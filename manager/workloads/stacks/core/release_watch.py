@@ -17,6 +17,7 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import ReleaseWatch, Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.service import DEFAULT_WATCH_NS
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import is_same_version
@@ -141,7 +142,7 @@ def _is_replaced(view: View, stack: Stack, watch: ReleaseWatch) -> bool:
     return False
 
 
-def _describe_loop(view: View, finder: CrashFinder, service: Service) -> str:
+def _describe_loop(view: View, finder: CrashFinder, service: Service) -> Text:
     """Describe a service's crash loop, or return "" if it is within `max_failure_ratio`."""
     crashes = [] if service.is_removing else finder.find_crashes(service)
     if not crashes:
@@ -154,7 +155,7 @@ def _describe_loop(view: View, finder: CrashFinder, service: Service) -> str:
         return ""
     chain = max(loops.values(), key=len)
     name, error = chain[-1].name, chain[-1].status.error or "exit code 0"
-    return f"{name} is in a crash loop ({len(chain)} crashes after the rollout): {error}"
+    return f"{name} is in a crash loop ({len(chain)} crashes after the rollout): " + error
 
 
 def _confirmation_ns(finder: CrashFinder, service: Service) -> int:

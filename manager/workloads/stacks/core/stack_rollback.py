@@ -11,6 +11,7 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.service import FailureAction
+from skep.domain.tasktext import Text
 from skep.explain.stacks import failure
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import cancel_unstarted
@@ -26,7 +27,9 @@ from skep.manager.workloads.stacks.core.renames import settle_owners
 from skep.manager.workloads.stacks.core.stack_changes import NewId, apply_change
 
 
-def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: str) -> None:
+def fail_update(
+    tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: Text
+) -> None:
     """Fail an update because of service `name`, and either pause it or roll it back."""
     update = replace(
         update, failed=name, reason=reason, finished_at_ns=tx.now_ns, awaiting_promotion=()
@@ -42,7 +45,7 @@ def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, r
     good, summary = base.spec.services if base else (), f"revision {update.revision} failed"
     failed_images.mark_failed(tx, stack.name, stack.spec.services, good, summary)
     if base is None or update.keep_on_failure or is_pausing:
-        message = f"paused because {name} failed: {reason}"
+        message = f"paused because {name} failed: " + reason
         paused = replace(update, state=UpdateState.PAUSED, message=message)
         tx.update(replace(stack, update=paused))
         return
@@ -51,14 +54,14 @@ def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, r
 
 def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision) -> None:
     """Roll a failed update back, except for services that must stay on their new version."""
-    name, cause = update.failed, f"because {update.failed} failed: {update.reason}"
+    name, cause = update.failed, f"because {update.failed} failed: " + update.reason
     plan = partial_rollback.plan_rollback(tx, stack, update, base)
     for superseded in plan.superseded:
         if (service := tx.named(Service, superseded)) is not None:
             mark_removed(tx, service)
     partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
     if partial is not None and _restores_nothing(tx, update, plan):
-        message = f"paused {cause}; {partial.message}"
+        message = "paused " + cause + "; " + partial.message
         update = replace(update, state=UpdateState.PAUSED, message=message, partial=partial)
         tx.update(replace(stack, update=update))
         _record_partial(tx, stack, partial)
@@ -136,7 +139,7 @@ def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> 
 
 
 def _retain(
-    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, reason: str
+    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, reason: Text
 ) -> ServiceChange | None:
     """Keep a service on the `retained` revision, reverting any later version that never started.
 
@@ -153,7 +156,7 @@ def _retain(
 
 
 def _roll_back_service(
-    tx: Transaction, change: ServiceChange, failed: str, reason: str
+    tx: Transaction, change: ServiceChange, failed: str, reason: Text
 ) -> ServiceChange | None:
     """Roll one service back to its spec from before the update.
 
@@ -215,9 +218,9 @@ def continue_rollback(
         collect_files(tx, stack)
         settle_owners(tx, stack)
         return None
-    stuck = {change.name: reason for change in changes if (reason := checker.stuck_reason(change))}
-    for name, reason in stuck.items():
-        message = f"{update.message}; failed to roll back {name}: {reason}"
+    stuck = {change.name: why for change in changes if (why := checker.stuck_reason(change))}
+    for name, why in stuck.items():
+        message = update.message + f"; failed to roll back {name}: " + why
         state = UpdateState.ROLLBACK_PAUSED
         changed = replace(changed, state=state, finished_at_ns=tx.now_ns, message=message)
     if changed != stack.update:
@@ -226,7 +229,7 @@ def continue_rollback(
 
 
 def _with_retained_failure(
-    tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: str
+    tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: Text
 ) -> StackUpdate:
     """Record that a service failed after the rollback left it on its new version."""
     assert update.partial is not None, update
@@ -235,7 +238,7 @@ def _with_retained_failure(
     return replace(update, partial=partial, message=_describe_rollback(update, partial))
 
 
-def _describe_rollback(update: StackUpdate, partial: PartialRollback | None = None) -> str:
-    cause = f"because {update.failed} failed: {update.reason}"
-    message = f"rolled back to revision {update.base_revision} {cause}"
-    return message if partial is None else f"partially {message}; {partial.message}"
+def _describe_rollback(update: StackUpdate, partial: PartialRollback | None = None) -> Text:
+    cause = f"because {update.failed} failed: " + update.reason
+    message = f"rolled back to revision {update.base_revision} " + cause
+    return message if partial is None else "partially " + message + "; " + partial.message

@@ -13,6 +13,7 @@ from skep.domain.rows.stacks import ReleaseWatch, Stack, StackRevision, stack_re
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import optional_dependencies
 from skep.domain.spec.service import FailureAction
+from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images, revisions
@@ -23,7 +24,7 @@ from skep.manager.workloads.stacks.core.stack_rollback import start_rollback
 
 
 def apply_failure_action(
-    tx: Transaction, stack: Stack, watch: ReleaseWatch, name: str, reason: str
+    tx: Transaction, stack: Stack, watch: ReleaseWatch, name: str, reason: Text
 ) -> None:
     """Roll back, pause or only report a release, because service `name` is in a crash loop."""
     release, service = watch.release, tx.named(Service, name)
@@ -42,7 +43,7 @@ def apply_failure_action(
     if action is FailureAction.PAUSE or release.keep_on_failure:
         pause_release(tx, stack, watch, name, reason)
     elif obstacle := _find_obstacle(tx, stack, watch, base):
-        pause_release(tx, stack, watch, name, f"{reason}; not rolled back because {obstacle}")
+        pause_release(tx, stack, watch, name, reason + f"; not rolled back because {obstacle}")
     else:
         assert base is not None, release
         record_failure(tx, stack, reason)
@@ -54,7 +55,7 @@ def apply_failure_action(
 
 
 def pause_release(
-    tx: Transaction, stack: Stack, watch: ReleaseWatch, name: str, reason: str
+    tx: Transaction, stack: Stack, watch: ReleaseWatch, name: str, reason: Text
 ) -> None:
     """Mark a release as failed, without changing its services."""
     assert watch.release is not None, watch
@@ -68,7 +69,7 @@ def pause_release(
         removed=(),
         failed=name,
         reason=reason,
-        message=f"paused because {name} failed: {reason}",
+        message=f"paused because {name} failed: " + reason,
         finished_at_ns=tx.now_ns,
     )
     watch = replace(watch, is_active=False, suspect="", confirms_at_ns=0, failure=reason)

@@ -19,6 +19,7 @@ from skep.domain.messages.session import NodeDirective, VolumeDeleted
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
+from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.adapters.volumes import _SCRIPTS, VolumeOperations
@@ -90,7 +91,7 @@ def test_symlink_in_place_of_shared_volume_is_not_followed(tmp_path: Path, repla
             work = await volumes.start(job(action))
             output, end = await read_until_exit(work)
             assert output == b""
-            assert "is reached through a symbolic link" in end.problem
+            assert "is reached through a symbolic link" in reveal(end.problem)
         assert os.listdir(canary.parent) == ["canary"]
 
     run_with_volumes(tmp_path, body)

@@ -22,6 +22,7 @@ from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.stopping import StopPolicy, with_stop_policy
+from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Stream
 from skep.worker.agent.agent import Agent
@@ -195,7 +196,7 @@ def test_task_that_exits_on_its_own_reports_final_state(
         harness.machine.end("t1", code, "it broke")
         await harness.until_state("t1", state)
         assert harness.m1.stored[TaskId("t1")].exit_code == code
-        assert harness.m1.stored[TaskId("t1")].error == error
+        assert reveal(harness.m1.stored[TaskId("t1")].error) == error
 
     run_scenario(body)
 
@@ -222,8 +223,8 @@ def test_permanent_errors_reject_a_task_and_temporary_ones_are_retried() -> None
         await harness.until_state("t1", TaskState.REJECTED)
         await harness.until_state("t2", TaskState.RUNNING)
         await harness.until_state("t3", TaskState.FAILED)
-        assert harness.m1.stored[TaskId("t1")].error == "no such user"
-        assert harness.m1.stored[TaskId("t3")].error == "no such program"
+        assert reveal(harness.m1.stored[TaskId("t1")].error) == "no such user"
+        assert reveal(harness.m1.stored[TaskId("t3")].error) == "no such program"
 
     run_scenario(body)
 
@@ -238,7 +239,7 @@ def test_health_check_gates_running_and_fails_unhealthy_task() -> None:
         await harness.until_state("t1", TaskState.RUNNING)
         harness.machine.probe_failures["t1"] = "connection refused"
         await harness.until_state("t1", TaskState.FAILED)
-        assert harness.m1.stored[TaskId("t1")].error == "unhealthy: connection refused"
+        assert reveal(harness.m1.stored[TaskId("t1")].error) == "unhealthy: connection refused"
         assert harness.m1.stored[TaskId("t1")].exit_code == 143
         assert not harness.machine.running
 

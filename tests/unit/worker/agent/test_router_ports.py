@@ -8,6 +8,7 @@ from skep.domain.base import replace
 from skep.domain.messages.attach import SetRouterPortsRequest, SetRouterPortsResponse
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.service import PROCESS
+from skep.domain.tasktext import quote
 from skep.netproxy.relay.adapters.reserved_ports import PORT_KEPT
 from skep.runtime.env import Env, Service
 from skep.worker.agent.engine_calls import EngineCalls
@@ -58,7 +59,8 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
             assert sum(machine.starts.values()) == count - 1
         task_id = ROUTER.task.id
         cause = Cause(code=ProblemCode.PORT_HELD, details=(("ports", "80"),))
-        assert events[0] == CallFailed(task_id, Call.START, f"port 80: {PORT_KEPT}", True, cause)
+        reason = quote(f"port 80: {PORT_KEPT}", "a port is in use on the node")
+        assert events[0] == CallFailed(task_id, Call.START, reason, True, cause)
         assert isinstance(events[1], CallSucceeded)
         # Ports are not checked for other services.
         await TaskNetwork(env, ADDRESS).check_ports(WEB.spec)

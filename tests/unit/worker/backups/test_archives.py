@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.tasktext import reveal
 from skep.errors import Rejected
 from skep.runtime.space import SpaceGuard
 from skep.worker.backups.adapters import tarballs
@@ -71,7 +72,7 @@ def test_import_retains_the_previous_files_which_can_be_exported(tmp_path: Path)
         await import_archive(tmp_path, create_archive(tmp_path, "new"))
         jobs = create_jobs(tmp_path)
         missing = await jobs.start(job(BackupAction.EXPORT_RETAINED, "other"))
-        assert "no longer exists" in (await read_until_exit(missing))[1].problem
+        assert "no longer exists" in reveal((await read_until_exit(missing))[1].problem)
         export = await jobs.start(job(BackupAction.EXPORT_RETAINED, "op"))
         archive, end = await read_until_exit(export)
         assert end.exit_code == 0

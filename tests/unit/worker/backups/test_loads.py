@@ -13,6 +13,7 @@ from skep.domain.messages.backups import BackupAction
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
 from skep.manager.operations.restores.core.scratch import watch_scratch
+from tests.support.tasktext import raises_revealed
 from tests.unit.worker.backups.test_archives import create_jobs, job
 
 pytestmark = pytest.mark.process
@@ -26,7 +27,7 @@ def test_mount_points_and_other_mounts_are_no_data(tmp_path: Path, path: str) ->
     check = replace(
         job(BackupAction.CHECK_LOAD), emptied_paths=(path,), mounted_paths=("pg/uploads",)
     )
-    with pytest.raises(Rejected, match="wrote no data"):
+    with raises_revealed(Rejected, match="wrote no data"):
         asyncio.run(create_jobs(tmp_path).run(check))
     (uploads.parent / "rows").write_text("rows")
     asyncio.run(create_jobs(tmp_path).run(check))

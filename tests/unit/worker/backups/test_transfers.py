@@ -11,6 +11,7 @@ import pytest
 
 from skep.domain.messages.execution import TransferStep, VolumeAction, VolumeJob, VolumeTransfer
 from skep.domain.spec.service import PROCESS
+from skep.domain.tasktext import reveal
 from skep.worker.adapters import transfers
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
@@ -36,6 +37,6 @@ def test_volume_that_contains_a_mount_is_not_moved(
         execution = node.start(job, VolumeTransfer(step=step, overwrite=True))
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(execution.close)
-            return (await execution.receive()).problem
+            return reveal((await execution.receive()).problem)
 
     assert f"a file system is mounted at '{volume}/wal'" in asyncio.run(run())

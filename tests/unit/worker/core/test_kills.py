@@ -8,9 +8,8 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.explain.conditions import describe_status
-from skep.worker.core.events import Call, ScheduleCall, TaskEffect
+from skep.worker.core.events import Call, CallFailed, ScheduleCall, TaskEffect
 from skep.worker.core.health import kill_delay_s
-from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.protocol import ExistingTask, Started
 from tests.unit.worker.core.test_task import T1, Driver, running_task
 from tests.unit.worker.fakes import assignment
@@ -61,13 +60,17 @@ def test_restarted_agent_kills_the_task() -> None:
     assert task.call(Call.STOP) in task.begin(3.0, running)
 
 
+def not_executable(error: str) -> CallFailed:
+    return CallFailed(T1, Call.PROBE, error, is_retryable=False, is_not_executable=True)
+
+
 @pytest.mark.parametrize("is_missing", [False, True])
 def test_check_that_cannot_start_is_reported_until_it_runs(is_missing: bool) -> None:
     task = running_task(health=CHECK)
     for now in (2.0, 3.0):
         task.due(Call.PROBE, now)
         if is_missing:
-            task.record_result(NotExecutable(f"error {now}"), now)
+            task.machine.step(at(now), not_executable(f"error {now}"))
         else:
             task.failed(Call.PROBE, f"error {now}", now, is_retryable=True)
         assert task.status.is_available
@@ -87,4 +90,4 @@ def test_new_task_waits_for_its_check_unless_the_executable_is_missing() -> None
     assert task.status.state is TaskState.STARTING
     assert describe_status(task.status) == "health check could not be started: no engine"
     task.due(Call.PROBE, 6.0)
-    assert task.record_result(NotExecutable("not found"), 6.0) == [task.call(Call.STOP)]
+    assert task.machine.step(at(6.0), not_executable("not found")) == [task.call(Call.STOP)]

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Attachment, TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import HealthCheck
+from skep.domain.tasktext import reveal
 from skep.explain.conditions import describe_status
 from skep.worker.core.calls import MAX_ATTEMPTS
 from skep.worker.core.events import (
@@ -312,14 +313,18 @@ def test_task_that_exits_on_its_own_gets_final_state(
 ) -> None:
     task = running_task()
     assert task.ended(code, reason=reason) == transitions("process exited", S.RUNNING, state)
-    assert (task.status.error, task.status.exit_code, task.status.pid) == (error, code, None)
+    assert (reveal(task.status.error), task.status.exit_code, task.status.pid) == (
+        error,
+        code,
+        None,
+    )
 
 
 def test_externally_stopped_task_fails() -> None:
     task, reason = running_task(), "the Docker engine sent it SIGTERM"
     exit_ = Exit(exit_code=0, finished_at_ns=0, reason=reason, is_interrupted=True)
     task.machine.step(at(0.0), CallSucceeded(T1, Call.WAIT, exit_))
-    assert (task.status.state, task.status.error) == (S.FAILED, f"exit code 0: {reason}")
+    assert (task.status.state, reveal(task.status.error)) == (S.FAILED, f"exit code 0: {reason}")
 
 
 @pytest.mark.parametrize("code", [0, 1, 143])

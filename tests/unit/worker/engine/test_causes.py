@@ -55,13 +55,13 @@ def _output(line: str) -> Cause | None:
 @pytest.mark.parametrize(
     ("cause", "code", "details"),
     [
-        (_missing_executable(), ProblemCode.NO_EXECUTABLE, {"program": "nope"}),
+        (_missing_executable(), ProblemCode.NO_EXECUTABLE, {}),
         (
             _process_exit(127, "setpriv: failed to execute x: No such"),
             ProblemCode.NO_EXECUTABLE,
             {},
         ),
-        (_api_error(MISSING), ProblemCode.NO_IMAGE_EXECUTABLE, {"program": "x"}),
+        (_api_error(MISSING), ProblemCode.NO_IMAGE_EXECUTABLE, {}),
         (_api_error("No command specified"), ProblemCode.NO_IMAGE_EXECUTABLE, {}),
         (_pull_error("manifest unknown"), ProblemCode.NO_IMAGE, {"image": "web:9"}),
         (

@@ -22,6 +22,7 @@ from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.pacing import charge_output
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.adapters import execution, probe
 from skep.worker.engine.docker.adapters.api import DockerApi
@@ -279,7 +280,7 @@ class HookRunner:
                 if (step := await self._find(step_name(task.record.name, number))) is not None:
                     await self._api.remove(step["Id"])
         except (ApiError, Retryable) as error:
-            log.warning("task=%s steps=left why=%s", task.record.task_id, error)
+            log.warning("task=%s steps=left why=%s", task.record.task_id, quote_error(error))
 
 
 def _describe_failure(code: int, output: str) -> str:

@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 from skep.domain.base import pairs
 from skep.domain.spec.storage import LOCAL
 from skep.domain.storage import normalize_path
+from skep.domain.tasktext import Text, reveal
 from skep.errors import Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import trees
@@ -47,7 +48,7 @@ class Filler(Protocol):
     async def has_files(self, name: str, volume: MountSource, subpath: str) -> bool:
         """Return whether the volume is known to be non-empty, so that `fill` can be skipped."""
 
-    async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
+    async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> Text:
         """Copy the contents, owner and mode of a private `directory` to the volume if it is empty.
 
         Return an error message, or "" on success.
@@ -115,7 +116,7 @@ class Populator:
                 return True
             if reason := await self._filler.fill(name, source, subpath, directory):
                 what = "failed to copy the image's files to the volume (set `nocopy` to skip this)"
-                raise translate_error(ApiError(0, reason), what)
+                raise translate_error(ApiError(0, reveal(reason)), what)
         return True
 
     async def _ensure_volume(self, mount: Body) -> Body:

@@ -385,11 +385,11 @@ async def check_start(api: DockerApi, container_id: str) -> None:
     if exists:
         raise TaskRejected(
             f'"{program}" in the image is not executable (exit code 126)',
-            build_cause(ProblemCode.NO_IMAGE_EXECUTABLE, program=program),
+            build_cause(ProblemCode.NO_IMAGE_EXECUTABLE),
         )
     raise TaskRejected(
         f'executable "{program}" not found in the image (exit code 127)',
-        build_cause(ProblemCode.NO_IMAGE_EXECUTABLE, program=program),
+        build_cause(ProblemCode.NO_IMAGE_EXECUTABLE),
     )
 
 

@@ -17,7 +17,7 @@ from skep.runtime.env import Env
 from skep.runtime.pressure import FULL_BYTES
 from skep.worker.engine.adapters.stopping import TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.core.causes import Explanation
+from skep.worker.engine.core.causes import Explanation, quote_error
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_signal
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import DockerApi
@@ -306,7 +306,7 @@ class TaskTracker:
             try:
                 details = await self.inspect(task.record.container_id)
             except (Retryable, Rejected) as error:
-                log.info("task=%s state=ended why=%r", task.record.task_id, str(error))
+                log.info("task=%s state=ended why=%r", task.record.task_id, quote_error(error))
                 if task.die_exit_code is None:
                     # The next listing will record the exit.
                     return
@@ -373,7 +373,7 @@ class TaskTracker:
         if not exit_.reason and _may_be_oom_killed(task, state):
             # A busy engine may stop monitoring the container before it reports the OOM event.
             reason, cause = explain_oom(exit_.exit_code, task.record.memory_bytes)
-            reason = f"{describe_signal(exit_.exit_code)}, possibly {reason}"
+            reason = f"{describe_signal(exit_.exit_code)}, possibly " + reason
             return replace(exit_, reason=reason, cause=cause)
         return exit_
 

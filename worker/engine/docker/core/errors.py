@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 
 from skep.domain.rows.problems import ProblemCode
+from skep.domain.tasktext import quote
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.causes import Explanation, TaskRejected, build_cause
 from skep.worker.engine.docker.core.records import ContainerRecord
@@ -184,8 +185,7 @@ def translate_error(error: ApiError, context: str) -> Rejected | Retryable:
         if match := re.search(pattern, error.message, re.IGNORECASE):
             if isinstance(entry, str):
                 return Rejected(match.expand(entry))
-            program = next(iter(match.groups()), None)
-            return TaskRejected(match.expand(entry[0]), build_cause(entry[1], program=program))
+            return TaskRejected(match.expand(entry[0]), build_cause(entry[1]))
     text = f"{context}: {_WRAPPER_PREFIXES.sub('', error.message).removesuffix(': unknown')}"
     # Client errors are permanent. Server errors are temporary, unless the OCI runtime failed to set
     # up the container.
@@ -217,8 +217,8 @@ def explain_output(lines: Sequence[str], record: ContainerRecord) -> Explanation
     """Return the last log line that matches a known failure, with an explanation."""
     for line in reversed(lines):
         if explanation := _explain_line(line, record):
-            quote = " ".join(line.split())[:_LIMIT]
-            return Explanation(f"{quote} ({explanation.text})", explanation.cause)
+            output = quote(" ".join(line.split())[:_LIMIT])
+            return Explanation(output + " (" + explanation.text + ")", explanation.cause)
     return None
 
 

@@ -162,7 +162,7 @@ def check_executable(
         where = "" if "/" in program else f" in PATH ({path})"
         raise TaskRejected(
             f'executable "{program}" not found on this node{where}{_access_hint(user)}',
-            build_cause(ProblemCode.NO_EXECUTABLE, program=program),
+            build_cause(ProblemCode.NO_EXECUTABLE),
             field="spec.task.run.command",
         )
 

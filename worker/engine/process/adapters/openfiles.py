@@ -13,6 +13,7 @@ import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from skep.domain.tasktext import quote
 from skep.runtime.env import Clock
 from skep.worker.engine.adapters import procfs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -44,7 +45,7 @@ async def scan_once(
     with contextlib.suppress(OSError):
         searching = work.in_thread(find_written_file, task.record, task.main)
         if path := await clock.within(DEADLINE_S, searching):
-            return Healthy(written_file=path)
+            return Healthy(written_file=quote(path))
     return None
 
 

@@ -19,7 +19,7 @@ from skep.domain.base import (
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.history import Annotation
 from skep.domain.rows.objects import Service
-from skep.domain.rows.problems import Cause
+from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import (
     PartialRollback,
@@ -30,6 +30,7 @@ from skep.domain.rows.updates import (
 )
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.domain.spec.service import UpdatePolicy
+from skep.domain.tasktext import Text
 from skep.errors import CallError, Code
 from skep.manager.api.control import watch
 from skep.manager.api.control.login_links import LoginLinks
@@ -166,11 +167,11 @@ async def read_stream(env: Env, handler: StreamHandler, request: Struct) -> byte
     return b"".join(frames)
 
 
-def quote_output(tx: Transaction, output: str) -> None:
+def quote_output(tx: Transaction, output: Text) -> None:
     """Put a task's output into every status of the bank that can repeat a task's error."""
     [service] = (service for service in tx.all(Service) if service.one_off is None)
     [row], [stack] = tx.tasks_of_service(service.id), tx.all(Stack)
-    cause = Cause(details=(("program", output),))
+    cause = Cause(code=ProblemCode.NO_EXECUTABLE)
     status = replace(row.status, message=output, error=output, cause=cause, is_healthy=False)
     tx.update(replace(row, status=status))
     paused: dict[str, Any] = {"state": UpdateState.PAUSED, "message": output, "reason": output}

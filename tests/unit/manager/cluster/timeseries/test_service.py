@@ -31,6 +31,7 @@ from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import StackSpec
+from skep.domain.tasktext import Text
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.timeseries import service as timeseries
@@ -208,7 +209,7 @@ def test_an_oversized_report_is_acknowledged_without_being_decoded(tmp_path: Pat
 
 
 def test_annotations() -> None:
-    def annotate(old: Any, new: Any) -> tuple[str, str] | None:
+    def annotate(old: Any, new: Any) -> tuple[str, Text] | None:
         annotation = annotation_for(old, new, 1, lambda node_id: f"name of {node_id}")
         return None if annotation is None else (annotation.kind, annotation.text)
 

@@ -10,6 +10,7 @@ from skep.domain.rows.objects import Secret
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.storage import SecretSpec
+from skep.domain.tasktext import quote
 from skep.identity.certificates import new_root
 from skep.manager.controllers.notifications import actor
 from skep.manager.controllers.notifications.core import workloads
@@ -72,7 +73,7 @@ def test_lost_node_does_not_hide_a_later_failure(shell: Shell, inbox: Inbox) -> 
 @pytest.mark.parametrize(
     ("behavior", "state", "seconds", "reason"),
     [
-        (CRASH, "crash-looping", 60, "exit code 3"),
+        (CRASH, "crash-looping", 60, "non-zero exit (3)"),
         (Exit(137, 1, "unhealthy: canary"), "crash-looping", 60, "health check failed"),
         (Reject('executable "canary" not found on this node'), "down", 60, "executable not found"),
         (Hold(TaskState.STARTING, "health check failing: canary"), "down", 310, "starting"),
@@ -93,7 +94,8 @@ def test_failing_service(
 def test_unready_service(shell: Shell, inbox: Inbox) -> None:
     shell.skep("service create --name web -- serve")
     task = shell.cluster.task("web.1")
-    status = replace(task.status, is_ready=False, message="canary", check_error="canary")
+    output = quote("canary", "readiness check failed")
+    status = replace(task.status, is_ready=False, message=output, check_error=quote("canary"))
     shell.cluster.put(task, status=status)
     assert "readiness check failed" in expect(shell, inbox, 40, "Service web is down")
 
@@ -133,7 +135,7 @@ def test_failed_release_between_two_passes(
     for name in ("PERIOD_S", "MAX_PERIOD_S"):
         monkeypatch.setattr(actor, name, 120.0)
     expect(shell, inbox, 5)
-    shell.cluster.agents.script(None, Exit(3, error="canary"), command="v2")
+    shell.cluster.agents.script(None, Exit(3, error=CRASH.error), command="v2")
     assert deploy(shell, "v2") != 0
     assert deploy(shell, "v3") == 0
     expect(shell, inbox, 120, "Release of stack shop failed and was rolled back")
@@ -142,18 +144,18 @@ def test_failed_release_between_two_passes(
 def test_each_failed_release_is_one_message(shell: Shell, inbox: Inbox) -> None:
     deploy(shell)
     for version in ("v2", "v3"):
-        shell.cluster.agents.script(None, Exit(3, error="canary"), command=version)
+        shell.cluster.agents.script(None, Exit(3, error=CRASH.error), command=version)
         assert deploy(shell, version) != 0
         text = expect(shell, inbox, 40, "Release of stack shop failed and was rolled back")
         assert "shop_web failed" in text
-        assert "exit code 3" in text
+        assert "non-zero exit (3)" in text
     assert deploy(shell, "v4") == 0
     expect(shell, inbox, 30, "Stack shop was deployed successfully (revision 6)")
 
 
 def test_failed_service_update(shell: Shell, inbox: Inbox) -> None:
     deploy(shell)
-    shell.cluster.agents.script(None, Exit(3, error="canary"), command="v2")
+    shell.cluster.agents.script(None, Exit(3, error=CRASH.error), command="v2")
     assert shell.skep("service update --update-failure-action rollback shop_web -- v2") != 0
     expect(shell, inbox, 30, "Update of service shop_web failed and was rolled back")
     assert shell.skep("service update shop_web -- v3") == 0
@@ -164,7 +166,7 @@ def test_failed_scheduled_job(shell: Shell, inbox: Inbox) -> None:
     shell.cluster.agents.script("report", CRASH)
     create = "service create --name report --mode replicated-job --restart-condition none"
     assert shell.skep(create, "--schedule", "* * * * *", "--", "canary") == 0, shell.err
-    assert "exit code 3" in expect(shell, inbox, 130, "Scheduled job report failed (run 1)")
+    assert "non-zero exit (3)" in expect(shell, inbox, 130, "Scheduled job report failed (run 1)")
     shell.cluster.agents.reset()
     expect(shell, inbox, 80, "Scheduled job report succeeded")
 

@@ -10,6 +10,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, BackupAction, BackupJob, BackupResult
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Node
+from skep.domain.tasktext import error_text, reveal
 from skep.errors import CallError, Code
 from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.restic.errors import Failure, ResticError
@@ -67,7 +68,8 @@ def test_restic_failure_reaches_the_leader() -> None:
     error = run(ResticError(Failure.FULL, "\x1b" * 10_000))
     assert isinstance(error, JobFailed)
     assert (error.failure, error.summary) == (Failure.FULL, "out of space")
-    assert error.message == "out of space: " + "?" * 2000
+    assert error.message == "out of space: [redacted]"
+    assert reveal(error_text(error)) == "out of space: " + "?" * 2000
 
 
 def test_output_of_a_dump_command_is_kept_apart_from_the_summary() -> None:

@@ -49,7 +49,7 @@ def problems(
     ]
     drain.reported(1.0, M1, reports)
     reported = port_problems(tx, drain, now, subject.name, [N1, N2])
-    return tuple(map(problem_text, reported))
+    return tuple(str(problem_text(problem)) for problem in reported)
 
 
 def test_port_error_on_one_node_is_attributed_to_its_service() -> None:

@@ -24,6 +24,7 @@ from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import PROCESS, HttpRoute, Port, ServiceMode, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import MountKind
+from skep.domain.tasktext import quote, reveal
 from skep.errors import CallError, Code
 from skep.manager.workloads.authorization.core import permissions, targets, writes
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
@@ -239,8 +240,8 @@ def test_removed_user_sees_no_digests() -> None:
 )
 def test_annotation_of_a_former_service_is_redacted(service: str, at_s: int, text: str) -> None:
     redactor = Redactor(begin(ANNA, SHOP, make_service(WEB)), CALLER)
-    annotation = Annotation(at_s=at_s, kind="crash", text="output", service=service)
-    assert redactor.apply(annotation).text == text
+    annotation = Annotation(at_s=at_s, kind="crash", text=quote("output", "crash"), service=service)
+    assert reveal(redactor.apply(annotation).text) == text
 
 
 def test_stack_that_exists_only_as_a_label_owns_its_name_prefix() -> None:

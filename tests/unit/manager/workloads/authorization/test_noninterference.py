@@ -56,6 +56,7 @@ from skep.domain.rows.users import GetPermissionsRequest, RenewUserRequest, User
 from skep.domain.spec.service import DOCKER, NetworkSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, SecretSpec
+from skep.domain.tasktext import quote
 from skep.errors import CallError, Code, Rejected
 from skep.manager.api.control.features import FEATURES
 from skep.manager.api.control.service import MUTATIONS, PLAN
@@ -160,10 +161,10 @@ class Manager:
             replace(running, service_id=service.id, service_name=service.name),
             Volume(id=VolumeId("v1"), name="bank_data", stack="bank", locations=(location,)),
         )
-        await self.store.update(partial(quote_output, output=value))
+        await self.store.update(partial(quote_output, output=quote(value)))
         at_s = self.env.wall() // SECOND_NS
         self.history.stored.append(
-            Annotation(at_s=at_s, kind=CRASH, text=value, service=service.name)
+            Annotation(at_s=at_s, kind=CRASH, text=quote(value), service=service.name)
         )
         self.dispatcher.canary = value
         self.nodes.queries.clear()
@@ -283,9 +284,9 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         await manager.store.update(lambda tx: tx.update(user))
         # Responses that are cached for an admin must not reach the user.
         act_as(Role.ADMIN, "root")
-        await manager.create(IMAGE, replace(SERIES, error_detail=value), BACKUP)
-        restore = Restore(target=RestoreTarget.NEW, parts=(), output=value)
-        await manager.create(replace(OPERATION, error=value, restore=restore))
+        await manager.create(IMAGE, replace(SERIES, error_detail=quote(value)), BACKUP)
+        restore = Restore(target=RestoreTarget.NEW, parts=(), output=quote(value))
+        await manager.create(replace(OPERATION, error=quote(value), restore=restore))
         network = NetworkSpec(name="bank_net", labels=((STACK_LABEL, "bank"),))
         await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
         await manager.call("Watch", WatchRequest(from_version=0))

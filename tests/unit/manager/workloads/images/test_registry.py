@@ -15,6 +15,7 @@ from skep.domain.rows.users import Quota, User, UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.tasktext import reveal
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.services import create_service
 from skep.manager.database.store.core.transaction import Transaction
@@ -210,7 +211,7 @@ def test_users_are_warned_before_last_copy_is_lost() -> None:
     assert registry.images_at_risk(store.tables, service) == ()
     store.transact(lambda tx: tx.update(drained))
     (problem,) = registry.images_at_risk(store.tables, service)
-    assert problem.text.endswith("is on n1, which is drained")
+    assert reveal(problem.text).endswith("is on n1, which is drained")
     with pytest.raises(CallError, match="has the last copy of image"):
         check_data_loss(store.tables, drained, force=False)
     check_data_loss(store.tables, drained, force=True)

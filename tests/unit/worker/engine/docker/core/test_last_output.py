@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import TaskId, replace
+from skep.domain.tasktext import reveal
 from skep.worker.engine.docker.core.errors import explain_output
 from skep.worker.engine.docker.core.records import ContainerRecord
 
@@ -34,7 +35,7 @@ ARCHITECTURE = (
 def test_latest_matching_line_is_quoted_with_explanation(line: str, meaning: str) -> None:
     explanation = explain_output(["exec format error", line, "bye"], RECORD)
     assert explanation is not None
-    assert explanation.text == f"{line} ({meaning})"
+    assert reveal(explanation.text) == f"{line} ({meaning})"
 
 
 def test_unrelated_lines_give_no_explanation() -> None:

@@ -9,6 +9,7 @@ import pytest
 from skep.domain.base import SECOND_NS, Pairs, TaskId, pairs, replace
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Node, share_engine
 from skep.domain.spec.service import INHERITED_TIMINGS, HealthCheck
+from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.causes import Explanation
 from skep.worker.engine.docker.core.description import build_attributes, unavailable_attributes
@@ -67,9 +68,9 @@ def test_started_state_is_parsed() -> None:
 
 def test_externally_caused_exits() -> None:
     assert removed_exit(NOW).exit_code == 137
-    assert explain_external_signal("15").text.startswith("the Docker engine sent SIGTERM")
-    assert explain_external_signal("TERM").text.startswith("the Docker engine sent TERM")
-    assert explain_external_signal("").text.startswith("the Docker engine sent a signal")
+    assert reveal(explain_external_signal("15").text).startswith("the Docker engine sent SIGTERM")
+    assert reveal(explain_external_signal("TERM").text).startswith("the Docker engine sent TERM")
+    assert reveal(explain_external_signal("").text).startswith("the Docker engine sent a signal")
 
 
 CREATE = "failed to create shim task: OCI runtime create failed: runc create failed: "
