@@ -39,6 +39,7 @@ from skep.worker.core.stopping import has_deployer_hooks, policy_of
 from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.core.causes import cause_of, quote_error
 from skep.worker.engine.core.check_output import NotExecutable
+from skep.worker.engine.core.quoted_values import remove_values
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
 from skep.worker.requests.exec import CheckVolumes
@@ -115,6 +116,7 @@ class EngineCalls:
         except (Rejected, Retryable, OSError) as error:
             is_retryable = not isinstance(error, Rejected)
             reason = quote_error(error, _SUMMARIES.get(call, f"{call.value} failed"))
+            reason = remove_values(reason, effect.assignment.spec.task.run)
             event = CallFailed(task_id, call, reason[:ERROR_LIMIT], is_retryable, cause_of(error))
         except Exception as error:
             # A bug triggered by one task must not crash the agent. Its message may quote the task.
@@ -194,7 +196,7 @@ class EngineCalls:
         deadline = self.env.now() + limit
         hooks = hooks_at(call, assignment)
         for number, hook in enumerate(hooks):
-            # Viewers can read the error, but not the command.
+            # The command is confidential.
             label = f"{KEYS[call]} hook {number + 1}" if len(hooks) > 1 else KEYS[call]
             run = HookRun(
                 name=f"{KEYS[call]}.{number}",

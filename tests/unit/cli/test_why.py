@@ -742,7 +742,7 @@ def test_job_retry_advice_uses_detach() -> None:
     )
 
 
-NO_EXECUTABLE = 'executable "nope" not found on this node in PATH (/bin)'
+NO_EXECUTABLE = 'executable "nope" not found on this node in PATH'
 
 
 def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:

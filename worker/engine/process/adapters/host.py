@@ -159,7 +159,7 @@ def check_executable(
     with impersonate.as_user(user):
         exists = any(_is_executable(Path(working_dir) / folder / program) for folder in directories)
     if not exists:
-        where = "" if "/" in program else f" in PATH ({path})"
+        where = "" if "/" in program else " in PATH"
         raise TaskRejected(
             f'executable "{program}" not found on this node{where}{_access_hint(user)}',
             build_cause(ProblemCode.NO_EXECUTABLE),
