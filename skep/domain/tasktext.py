@@ -95,7 +95,7 @@ def quote(content: Text, summary: str = PLACEHOLDER) -> Text:
 
 
 def reveal(text: Text) -> str:
-    """Return a message with its quotations, for a user who may read the task's logs."""
+    """Return a message with its quotations, for a user who may change the task's stack."""
     return text._task_text if isinstance(text, TaskText) else text
 
 

@@ -20,10 +20,10 @@ from skep.ui.users import User
 class Followers:
     """The cluster watchers that stream state to open browser tabs.
 
-    Unrestricted users share one `Follower`, which reads with the manager's identity. Each
-    stack-scoped user gets a separate `Follower`, which calls the API as that user and is charged to
-    them. Users with the same stacks do not share one, so a `Follower` never outlives the
-    certificate it uses.
+    Users from whom nothing is hidden share one `Follower`, which reads with the manager's identity.
+    Each viewer and each stack-scoped deployer gets a separate `Follower`, which calls the API as
+    that user and is charged to them. Users with the same stacks do not share one, so a `Follower`
+    never outlives the certificate it uses.
     """
 
     def __init__(self, context: WebUiContext, manager: Caller) -> None:
@@ -36,7 +36,7 @@ class Followers:
     def use(self, user: User) -> Iterator[Follower]:
         """Provide the `Follower` for one browser tab.
 
-        A stack-scoped user's `Follower` stops when the user's last tab closes.
+        A separate `Follower` stops when the user's last tab closes.
         """
         assert user.caller is not None
         # A user's stack patterns never change, and tabs are disconnected when their user is

@@ -4,7 +4,8 @@ The caller's `Access` to each row depends only on who owns the row, and the sche
 level hides. A new response is therefore redacted without any code here. Redaction never depends on
 a hidden value, so a response cannot confirm a guess.
 
-Text from a task requires the same permission as its logs; see `skep.domain.tasktext`.
+Text from a task (see `skep.domain.tasktext`) can quote its commands and options, so it requires
+the same permission as they do.
 An image's digests grant access to it in an engine's layer cache, so they are stripped from all text
 that the caller does not own.
 """
@@ -51,10 +52,10 @@ class Access(enum.IntEnum):
     PUBLIC = 0
     """Names, labels, settings and states."""
     LOGS = 1
-    """Also text from tasks, and image digests. Viewers of the stack have this level."""
+    """Also image digests and release notes. Viewers who may read the stack's logs have it."""
     VALUES = 2
-    """Also confidential values, except volume options. It replaces FULL for a spec that may have
-    inherited these options from a volume outside the caller's stacks.
+    """Also task text, and confidential values except volume options. It replaces FULL for a spec
+    that may have inherited these options from a volume outside the caller's stacks.
     """
     FULL = 3
     """Also all confidential values. It requires the permission to change the stack."""
@@ -67,7 +68,9 @@ def redact(value: M, access: Access) -> M:
     if access is Access.VALUES:
         return conceal(value, only=Mount)
     value = conceal(value)
-    return value if access is Access.LOGS else cast("M", _strip(_hide_output(value)))
+    return (
+        drop_task_text(value) if access is Access.LOGS else cast("M", _strip(_hide_output(value)))
+    )
 
 
 class RowCache:
@@ -130,7 +133,7 @@ class Redactor:
         Args:
             message: The row or response.
             is_authorized: Whether this is the response to a write, whose targets belong to the
-                caller. Outside of rows, only confidential values are then removed.
+                caller. Outside of rows, digests are then not removed.
         """
         if self.scope is None:
             return message

@@ -13,6 +13,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import StackSpec
+from skep.domain.tasktext import quote
 from skep.identity.adapters.credentials import Credentials
 from skep.manager.database.store.core.transaction import Transaction
 from skep.ui.adapters.server import SUBPROTOCOL
@@ -42,7 +43,7 @@ async def fail_task(browser: Browser, stack: str, error: str) -> None:
         service = tx.named(Service, f"{stack}_web")
         assert service is not None
         row = task(node_id="n1")
-        status = replace(row.status, state=TaskState.FAILED, error=error)
+        status = replace(row.status, state=TaskState.FAILED, error=quote(error, f"{stack}-summary"))
         names = {"service_id": service.id, "service_name": service.name}
         tx.create(
             replace(row, id=f"t{tx.now_ns}", status=status, finished_at_ns=tx.now_ns, **names)
@@ -76,16 +77,19 @@ def test_limited_users_see_errors_and_digests_of_their_stacks_only(tmp_path: Pat
             await deploy(browser, stack)
         await fail_task(browser, "bank", "CANARY-before")
         admin = await open_page(browser, stage.admin)
-        unlimited = await open_page(browser, await stage.user("uma", UserRole.VIEWER))
-        limited = await open_page(browser, await stage.user("vera", UserRole.VIEWER, "shop*"))
-        seen = {page: await read_until(page, "bank_web") for page in (admin, unlimited, limited)}
+        unlimited = await open_page(browser, await stage.user("uma", UserRole.DEPLOYER))
+        limited = await open_page(browser, await stage.user("dora", UserRole.DEPLOYER, "shop*"))
+        viewer = await open_page(browser, await stage.user("vera", UserRole.VIEWER))
+        pages = (admin, unlimited, limited, viewer)
+        seen = {page: await read_until(page, "bank_web") for page in pages}
         await fail_task(browser, "bank", "CANARY-after")
         await fail_task(browser, "shop", "own-error")
         for page in seen:
-            seen[page] += await read_until(page, "own-error")
-        for hidden in ("CANARY-before", "CANARY-after", DIGEST):
-            assert [hidden in text for text in seen.values()] == [True, True, False], hidden
-        assert len(list_watch_tasks()) == 2
+            seen[page] += await read_until(page, "shop-summary" if page is viewer else "own-error")
+        for hidden in ("CANARY-before", "CANARY-after"):
+            assert [hidden in text for text in seen.values()] == [True, True, False, False], hidden
+        assert [DIGEST in text for text in seen.values()] == [True, True, False, True]
+        assert len(list_watch_tasks()) == 3
 
     visit(tmp_path, script)
 
@@ -105,6 +109,6 @@ def test_watch_ends_with_its_user_while_other_users_keep_watching(tmp_path: Path
         await asyncio.wait([veras_watch], timeout=10)
         assert veras_watch.cancelled()
         await fail_task(browser, "shop", "own-error")
-        await read_until(other, "own-error")
+        await read_until(other, "shop-summary")
 
     visit(tmp_path, script)

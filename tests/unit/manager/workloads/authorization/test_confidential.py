@@ -26,13 +26,14 @@ from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.options.docker import service_to_docker
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Config, Service, Volume
+from skep.domain.rows.objects import Config, Service, Task, Volume
 from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import HealthCheck, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
+from skep.domain.tasktext import quote
 from skep.errors import Code
 from skep.explain import diff
 from skep.manager.api.dockerapi.core.services import spec_index
@@ -92,6 +93,9 @@ def plant_in_all_rows(tx: Transaction, canary: str) -> None:
     for kind in TABLES.values():
         for row in list(tx.all(kind)) if find_fields(kind, get_marker) else ():
             tx.update(plant_everywhere(row, canary))
+    for row in list(tx.all(Task)):
+        error = quote(f'executable "{canary}" not found', "executable not found")
+        tx.update(replace(row, status=replace(row.status, error=error)))
 
 
 async def read_everything(manager: Manager, role: Role) -> dict[str, object]:
@@ -145,8 +149,10 @@ def test_no_read_depends_on_a_confidential_value(user: User) -> None:
 
 
 def test_the_same_reads_show_the_values_to_a_deployer_of_the_stack() -> None:
-    calls = "GetService ListServices ListRevisions GetStack ListStacks ListStackRevisions GetVolume"
-    calls += " ListVolumes GetOneOff ListOneOffs GetOperation Watch GetTable /services /tasks"
+    calls = "GetTask GetService ListServices ListRevisions GetStack ListStacks ListStackRevisions"
+    calls += (
+        " GetVolume ListVolumes GetOneOff ListOneOffs GetOperation Watch GetTable /services /tasks"
+    )
     calls += " /services/bank_web /volumes /volumes/bank_data /system/df"
     assert find_differences(replace(ANNA, id="bob", stacks=("bank",))) >= set(calls.split())
 
