@@ -31,6 +31,7 @@ from tests.support.tasktext import raises_revealed
 from tests.unit.worker.engine.process.adapters.harness import new_env, open_harness
 
 SAVE, LOAD = BackupAction.SAVE_DUMP, BackupAction.LOAD_DUMP
+NO_VOLUME = mock.Mock(locate=mock.AsyncMock(return_value=None))
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +79,7 @@ def test_dumps_of_a_process(repository: Repository, s3: S3Server, tmp_path: Path
     async def body() -> None:
         async with open_harness(tmp_path / "tasks") as harness:
             await harness.run("t1", "sleep", "1000")
-            await check_dumps(Jobs(harness.engine, repository, mock.Mock()), s3, f"{tmp_path}/file")
+            await check_dumps(Jobs(harness.engine, repository, NO_VOLUME), s3, f"{tmp_path}/file")
 
     asyncio.run(body())
 
@@ -90,10 +91,10 @@ def test_dumps_of_a_container(
     async def body() -> None:
         async with bench(tmp_path, docker) as harness:
             await harness.run("t1", "sleep", "1000")
-            await check_dumps(Jobs(harness.engine, repository, mock.Mock()), s3, "/tmp/file")
+            await check_dumps(Jobs(harness.engine, repository, NO_VOLUME), s3, "/tmp/file")
             # The command is faster than restic, and its output must not pile up in the agent.
             before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-            jobs = Jobs(harness.engine, repository, mock.Mock())
+            jobs = Jobs(harness.engine, repository, NO_VOLUME)
             snapshot_id = await jobs.run(SAVE, "dd if=/dev/zero bs=1M count=400")
             await jobs.run(LOAD, f"test $(wc -c) = {400 << 20}", snapshot_id=snapshot_id)
             assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib < 50_000

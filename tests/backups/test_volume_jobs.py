@@ -60,7 +60,7 @@ def node(repository: Repository) -> Iterator[Node]:
         yield node
 
 
-def test_every_kind_of_file_is_restored(node: Node) -> None:
+def create_every_kind_of_file(node: Node) -> None:
     node.shell(ORDINARY_FILES + PRIVILEGED_FILES)
     for path, name, value in (
         (".", "user.root", b"\0\xff"),
@@ -71,6 +71,10 @@ def test_every_kind_of_file_is_restored(node: Node) -> None:
         ("fifo", "system.posix_acl_access", ACL),
     ):
         os.setxattr(node.volume / path, name, value)
+
+
+def test_every_kind_of_file_is_restored(node: Node) -> None:
+    create_every_kind_of_file(node)
     before, snapshot_id = describe_tree(node.volume), node.save()
     restic = Restic(node.repository)
     assert asyncio.run(restic.read_back(snapshot_id)) > 64 << 20
@@ -82,6 +86,16 @@ def test_every_kind_of_file_is_restored(node: Node) -> None:
     assert describe_tree(node.volume) == before
     assert (node.volume / "sparse").stat().st_blocks * 512 < 16 << 20
     assert os.listdir(node.volume.parent) == ["files"]
+
+
+@one_version
+@pytest.mark.parametrize("name", ["security.selinux", "security.other", "trusted.other"])
+def test_each_privileged_attribute_is_restored_by_itself(node: Node, name: str) -> None:
+    """restic gets CAP_SYS_ADMIN only for the attributes that require it."""
+    node.shell("touch file")
+    os.setxattr(node.volume / "file", name, b"system_u:object_r:container_file_t:s0\0")
+    node.restore(node.save(), volume="copy")
+    assert describe_tree(node.volume.with_name("copy")) == describe_tree(node.volume)
 
 
 def test_rootless_agent(node: Node) -> None:
@@ -252,7 +266,7 @@ def test_vanishing_files_do_not_fail_a_backup(node: Node) -> None:
 def test_sftp(tmp_path: Path) -> None:
     with sftp_repository(tmp_path) as repository, contextlib.closing(Node(repository)) as node:
         asyncio.run(Restic(repository).init())
-        node.shell("echo a >file")
+        create_every_kind_of_file(node)
         node.restore(node.save(), volume="copy")
         assert describe_tree(node.volume.with_name("copy")) == describe_tree(node.volume)
 
