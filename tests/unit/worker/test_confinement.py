@@ -266,7 +266,7 @@ def test_the_real_tools_have_the_documented_privileges(tmp_path: Path, action: s
         parent = subprocess.Popen(command, cwd=volume, env=environment, stdin=pipe, stdout=pipe)
         stack.enter_context(parent)
         stack.callback(parent.kill)
-        pid = eventually(lambda: find_descendant(parent.pid, tool), 60.0)
+        pid = eventually(lambda: find_descendant(parent.pid, tool) or 0, 60.0)
         assert read_privileges(pid) == expected
         assert "Seccomp:\t2" in Path(f"/proc/{pid}/status").read_text()
         mount = re.search(r" /data (r[ow])", Path(f"/proc/{pid}/mountinfo").read_text())
