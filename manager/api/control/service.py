@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, TypeVar, get_type_hints
 
 from skep.api import codec
 from skep.api.methods import METHODS
@@ -18,9 +18,8 @@ from skep.domain.fairness import RateLimiter
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
 from skep.domain.messages.control import DeployStackResponse
-from skep.domain.messages.files import ConfigView, RegistryView, SecretView
 from skep.domain.messages.planning import PlanStackRequest
-from skep.domain.rows.objects import Config, Object, Registry, Secret, Service
+from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Retryable
@@ -37,6 +36,7 @@ from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
 from skep.manager.api.control.core.placeholders import resolve_placeholders
 from skep.manager.api.control.core.planning import plan_stack
+from skep.manager.api.control.core.refresh import refresh
 from skep.manager.api.control.core.stored import adds_no_spec
 from skep.manager.api.control.features import CALL_DEADLINE_S, FEATURES, MethodType, get_method_name
 from skep.manager.api.control.images import ImageResolver
@@ -269,7 +269,8 @@ class Control:
                     check_targets(tx, caller, method, request)
                 return run_once(tx, method, sent, hints["return"], write)
 
-            response = self._refresh(await self._commit(caller, request, run))
+            response = await self._commit(caller, request, run)
+            response = refresh(self._store.tables, response)
             return await self.responses.encode(response, is_authorized=True)
 
         return handle
@@ -400,24 +401,6 @@ class Control:
 
     def _new_unlock_key(self) -> str:
         return format_unlock_key(self._env.rng.randbytes(KEY_BYTES))
-
-    def _refresh(self, response: Struct) -> Struct:
-        """Reload the response's object, to include the version and timestamps set by the commit."""
-        view = self._store.tables
-        match response:
-            case DeployStackResponse():
-                return replace(response, stack=cast("Any", self._refresh(response.stack)))
-            case Service() if service := view.get(Service, response.id):
-                return replace(service, notes=response.notes) if response.notes else service
-            case Object():
-                return view.get(type(response), response.id) or response
-            case ConfigView() if config := view.get(Config, response.config.id):
-                return replace(response, config=files.without_data(config))
-            case SecretView() if secret := view.get(Secret, response.id):
-                return files.to_secret_view(secret, response.services)
-            case RegistryView() if registry := view.get(Registry, response.id):
-                return files.registry_view(registry)
-        return response
 
 
 # The cache is bounded because `ApiContext.mutate` accepts closures.
