@@ -17,6 +17,7 @@ import uvloop
 from skep.domain.base import replace
 from skep.domain.messages.backups import Repository
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
+from skep.domain.tasktext import error_text, reveal
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits
 from skep.restic.runner import Restic, Volume
@@ -35,7 +36,7 @@ def assert_fails(failure: Failure, call: Coroutine[Any, Any, object]) -> None:
     with pytest.raises(ResticError) as raised:
         uvloop.run(call)
     assert raised.value.failure is failure, raised.value
-    assert PASSWORD not in str(raised.value)
+    assert PASSWORD not in reveal(error_text(raised.value))
 
 
 def save(restic: Restic, data: bytes = DATA) -> str:

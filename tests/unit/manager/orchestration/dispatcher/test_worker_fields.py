@@ -212,6 +212,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
         SCALAR: "is_complete",
     },
     "BlobData": {VALIDATED: "data"},
+    # Both have the budget of the field that contains them.
+    "TaskText": {BOUNDED: "summary _task_text"},
 }
 
 
