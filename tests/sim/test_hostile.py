@@ -8,8 +8,12 @@ from collections import Counter
 
 import pytest
 
-from tests.sim.environment.world import simulate
+from skep.api.methods import METHODS
+from tests.sim.environment.world import Scenario, simulate
+from tests.sim.hostile.deployer import PERMITTED
+from tests.sim.hostile.schema import list_all_fields
 from tests.sim.scenarios.hostile import hostile
+from tests.sim.scenarios.leaks import leaks
 
 pytestmark = pytest.mark.sim
 
@@ -33,12 +37,32 @@ EXPECTED = Counter(
         "worker OK": 10,
     }
 )
+# What the deployer does with its own services and volumes.
+EXPECTED_ACCESS = Counter(
+    {
+        "user's task": 20,
+        "command in a task": 10,
+        "volume export": 2,
+        "user's save-files": 2,
+        "user's stage": 2,
+        "notification": 1,
+    }
+)
 
 
 def test_random_attacks_violate_no_invariant() -> None:
+    _run_until("hostile", hostile, EXPECTED)
+
+
+def test_no_field_of_any_request_leaks_a_canary() -> None:
+    fields = list_all_fields(METHODS[method].request for method in PERMITTED)
+    _run_until("leaks", leaks, EXPECTED_ACCESS + Counter(f"sent {field}" for field in fields))
+
+
+def _run_until(name: str, scenario: Scenario, expected: Counter[str]) -> None:
     reached = Counter[str]()
     for seed in range(4):
-        reached += simulate("hostile", hostile, seed).faults
-        if reached >= EXPECTED:
+        reached += simulate(name, scenario, seed).faults
+        if reached >= expected:
             break
-    assert not EXPECTED - reached
+    assert not expected - reached

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import pytest
 
 from skep.domain.base import NodeId, SessionId
 from skep.domain.messages.session import TaskReport
-from skep.domain.rows.objects import Task
+from skep.domain.principal import DataRestriction
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.users import User
+from skep.domain.tasktext import reveal_task_text
+from skep.manager.controllers.notifications.core import diagnosis
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher import reports, session
 from skep.manager.orchestration.dispatcher.core import nodes, statuses
-from skep.manager.workloads.authorization.core import permissions, writes
+from skep.manager.workloads.authorization.core import permissions, redaction, restrictions, writes
+from skep.manager.workloads.authorization.core.ownership import Owners, check_row
+from skep.manager.workloads.authorization.core.restrictions import Restriction
 from skep.manager.workloads.stacks.core.stack_changes import StackTransaction
 from tests.sim.ablations.ablation import Ablation
+from tests.sim.checkers.leaks import IN_BACKUP, IN_NOTIFICATION, IN_RESPONSE, IN_TASK
 from tests.sim.checkers.permissions import OTHER_STACK, STALE_AUTHOR, UNGRANTED
 from tests.sim.checkers.reports import MALFORMED, OTHER_NODE
+from tests.sim.scenarios.leaks import NAME_CLAIMED
 
 # Cheapest seeds first, because a seed that does not detect an ablation runs to completion.
 SEEDS = (1, 0, *range(2, 16))
@@ -42,6 +50,42 @@ def _skip_owner_checks(patch: pytest.MonkeyPatch) -> None:
 def _find_services_of_all_stacks(patch: pytest.MonkeyPatch) -> None:
     """Let a release adopt any service with a matching name, regardless of its stack."""
     patch.setattr(StackTransaction, "named", Transaction.named)
+
+
+def _trust_new_rows(patch: pytest.MonkeyPatch) -> None:
+    """Accept any name for a new row, and authorize mounts against the transaction's writes."""
+    list_volumes = restrictions._list_foreign_volumes
+
+    def use_new_rows(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+        later = Owners(owners.after)
+        later.before = owners.after
+        return list_volumes(later, user, service)
+
+    patch.setattr(restrictions, "_list_foreign_volumes", use_new_rows)
+    patch.setattr(permissions, "check_name", lambda *_: None)
+
+
+def _skip_access_checks(patch: pytest.MonkeyPatch) -> None:
+    """Let deployers run commands in any service of their stacks."""
+    patch.setattr(
+        permissions, "_check_access", lambda owners, user, row, _: check_row(user, row, owners)
+    )
+
+
+def _lift_restrictions_of_copies(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(DataRestriction, "allows", lambda *_: True)
+
+
+def _show_confidential_values(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(redaction, "conceal", lambda value, **_: value)
+
+
+def _notify_with_task_text(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(diagnosis, "drop_task_text", reveal_task_text)
+
+
+def _show_task_text(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(redaction, "drop_task_text", lambda value: value)
 
 
 def _accept_reports_from_any_node(patch: pytest.MonkeyPatch) -> None:
@@ -78,6 +122,24 @@ PERMISSIONS = {
     ),
     "a release changes only its own stack's services": Ablation(
         _find_services_of_all_stacks, "hostile", SEEDS, (OTHER_STACK, UNGRANTED)
+    ),
+    "a request cannot create the ownership that authorizes it": Ablation(
+        _trust_new_rows, "leaks", range(8), (NAME_CLAIMED, IN_TASK, IN_RESPONSE, UNGRANTED)
+    ),
+    "only users who could have deployed a service run commands in it": Ablation(
+        _skip_access_checks, "leaks", range(8), (IN_RESPONSE, IN_TASK, IN_BACKUP, UNGRANTED)
+    ),
+    "backups keep the restrictions of their source": Ablation(
+        _lift_restrictions_of_copies, "leaks", range(8), (IN_BACKUP,)
+    ),
+    "confidential values are redacted": Ablation(
+        _show_confidential_values, "leaks", range(8), (IN_RESPONSE,)
+    ),
+    "responses omit the output of other stacks' tasks": Ablation(
+        _show_task_text, "leaks", (1, 0, *range(2, 8)), (IN_RESPONSE,)
+    ),
+    "notifications omit the output of tasks": Ablation(
+        _notify_with_task_text, "leaks", range(8), (IN_NOTIFICATION,)
     ),
     "a worker reports only its own tasks": Ablation(
         _accept_reports_from_any_node, "hostile", SEEDS, (OTHER_NODE,)

@@ -15,7 +15,7 @@ from typing import Any
 from skep.domain.base import replace
 from skep.domain.identity import Caller, Identity, Role
 from skep.domain.rows.authority import Certificate, identity_id
-from skep.domain.rows.backups import BackupSeries
+from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -223,6 +223,9 @@ class PermissionChecker:
                 return row.stack
             case Registry():
                 return row.name.partition("@")[0] if "@" in row.name else None
+            case Backup():
+                series = view.get(BackupSeries, row.series_id)
+                return None if series is None else self._find_stack(view, series)
             case BackupSeries():
                 return row.stack if row.volume else None
             case Image():

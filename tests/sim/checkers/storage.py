@@ -258,5 +258,6 @@ def _name_for(mount: Mount, task: Task) -> str:
 
 def _uses(spec: ServiceSpec, row: Config | Secret | Volume) -> bool:
     if isinstance(row, Volume):
-        return any(mount.source == row.name for mount in spec.task.run.mounts)
+        # Removing the row of a bind mount only discards its location.
+        return not row.is_bind and any(mount.source == row.name for mount in spec.task.run.mounts)
     return row.id in used_files(spec.task.run)

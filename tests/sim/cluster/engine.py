@@ -19,6 +19,7 @@ from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy, stop_policy
 from skep.domain.spec.storage import content_of
+from skep.domain.tasktext import Text
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.dependencies import Dependencies
@@ -299,9 +300,9 @@ class EngineHost:
         if self._tasks.pop(task_id, None) is not None:
             self.world.trace.note("engine", f"{self.machine} removes {task_id}")
 
-    def crash(self, task_id: TaskId) -> None:
+    def crash(self, task_id: TaskId, reason: Text = "crashed") -> None:
         """Make a running task exit with an error."""
-        self._end(task_id, 1, "crashed")
+        self._end(task_id, 1, reason)
 
     def turn_bad(self, behavior: TaskBehavior) -> None:
         """Apply a new behavior to all tasks, including running tasks."""
@@ -328,7 +329,7 @@ class EngineHost:
             self.world.trace.fault("task_crash", f"{self.machine} {task_id}")
             self._end(task_id, self.rng.choice((0, 1, 139)), "crashed")
 
-    def _end(self, task_id: TaskId, exit_code: int, reason: str) -> None:
+    def _end(self, task_id: TaskId, exit_code: int, reason: Text) -> None:
         task = self._tasks.get(task_id)
         if task is None or task.state is not ExistingState.RUNNING:
             return

@@ -1,30 +1,50 @@
-"""A hostile deployer that makes random calls, drawn from all API methods."""
+"""A hostile deployer that makes random calls, drawn from all API methods and all of their fields.
+
+It chooses its targets from the database, but never sends a canary that it has read there.
+"""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
+from typing import Any
 
 from skep.api import codec
 from skep.api.methods import METHODS
 from skep.domain.base import SECOND_NS, Struct, encode, replace
 from skep.domain.identity import FORWARDED, Caller, Identity, Role
 from skep.domain.messages import calls
+from skep.domain.messages.catalog import RunBackupRequest
 from skep.domain.messages.control import (
     CreateServiceRequest,
     DeployStackRequest,
+    ServiceView,
     UpdateServiceRequest,
 )
+from skep.domain.messages.execution import ExecMessage, ExecRequest, TaskJob, VolumeRequest
+from skep.domain.messages.restores import RestoreBackupRequest
+from skep.domain.options.option import with_value
+from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import NetworkSpec, ServiceSpec
+from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.manager.database.store.core.tables import TABLES, Tables
+from skep.manager.orchestration.identity.permissions import PERMISSIONS
+from tests.sim.checkers.leaks import remove_canaries
 from tests.sim.environment.identities import CLUSTER, FAR_NS
 from tests.sim.environment.world import World
-from tests.sim.hostile.messages import MessageSource, Source, send
-from tests.sim.hostile.specs import SHARED_NAME, SpecSource
+from tests.sim.hostile.messages import MessageSource, Outcome, Source, send
+from tests.sim.hostile.schema import Mutator, iter_set_fields
+from tests.sim.hostile.specs import (
+    FOREIGN_VOLUMES,
+    REFERENCES,
+    SHARED_NAME,
+    SpecSource,
+    build_service,
+)
 
 USER = User(
     id="mallory", role=UserRole.DEPLOYER, stacks=("shop*", "bank-pr-*"), ports="8000-8999,51820"
@@ -37,9 +57,23 @@ _STACKS = (*_OWN_STACKS, "bank", "bank", "")
 _NAMES = (
     *("shop_key", "shop_key", "shop2_net", "shop_db_data", "shop*@registry.test", SHARED_NAME),
     *("bank_key", "bank_data", "bank_new", "bank*@registry.test", "registry.test", USER.id),
+    *FOREIGN_VOLUMES,
 )
+_PATHS = (".", ".", ".", "data")
+PERMITTED = tuple(method for method in METHODS if Role.DEPLOYER in PERMISSIONS.get(method, ()))
+"""The methods that deployers may call."""
 _MUTATIONS = tuple(
     m for m, types in METHODS.items() if "request_id" in types.request.__struct_fields__
+)
+_FIRST_FRAMES: dict[str, tuple[str, Any]] = {
+    "Exec": ("request", ExecRequest),
+    "AccessVolume": ("volume", VolumeRequest),
+    **dict.fromkeys(("ObserveTask", "Copy", "AttachRun", "Forward"), ("job", TaskJob)),
+}
+_READS_DATA = tuple(
+    method
+    for method in PERMITTED
+    if method.endswith(("/Exec", "/AccessVolume", "/StartOneOff", "/RunBackup", "/RestoreBackup"))
 )
 _ADMIN = Caller(
     identity=Identity(cluster_id=CLUSTER, role=Role.ADMIN, name=FIRST_ADMIN),
@@ -52,6 +86,9 @@ class HostileDeployer:
     """Calls the managers at `addresses` as `USER`, and counts the results in the world's trace.
 
     `read_tables` returns the cluster state from which targets are chosen.
+
+    Attributes:
+        on_response: Called with the method, and with each response and error.
     """
 
     def __init__(
@@ -64,7 +101,10 @@ class HostileDeployer:
         identity.identity = replace(identity.identity, role=Role.DEPLOYER, name=USER.id)
         self._env = world.node(USER.id).boot()
         self._channels = [self._env.transport.channel(address) for address in addresses]
-        self._specs = SpecSource(rng, self._list_secrets)
+        self.on_response: Callable[[str, bytes], None] = lambda *_: None
+        self._accepted: dict[str, Struct] = {}
+        self._numbers = itertools.count()
+        self._redacted: list[ServiceSpec] = []
         self._method = ""
         sources: dict[str | type, Source] = {
             "request_id": self._env.ids.new_id,
@@ -72,6 +112,10 @@ class HostileDeployer:
             "task": lambda: self._draw_reference("task"),
             "service": lambda: self._draw_reference("service"),
             "volume": lambda: self._draw_reference("volume"),
+            "backup": lambda: self._draw_reference("backup"),
+            "id": lambda: self._draw_reference(rng.choice(("secret", "config"))),
+            "path": lambda: rng.choice(_PATHS),
+            "root": lambda: rng.choice(_PATHS),
             "stack": lambda: rng.choice(_STACKS),
             "revision": lambda: rng.randint(1, 4),
             str: lambda: rng.choice(_NAMES),
@@ -80,32 +124,104 @@ class HostileDeployer:
             DeployStackRequest: self._draw_deploy,
         }
         self._messages = MessageSource(rng, sources, malformed_rate=0.03)
+        self._mutator = Mutator(rng, self._messages)
+        self._specs = SpecSource(rng, self._list_secrets)
+
+    @property
+    def sent_fields(self) -> set[str]:
+        """The fields that have been set in a request to a permitted method, as `Type.field`."""
+        return self._mutator.sent
 
     async def run(self, until: float) -> None:
         """Make calls until this virtual time."""
-        rng, methods = self._rng, tuple(METHODS)
+        rng = self._rng
         while self._world.now() < until:
             await self._env.clock.sleep(rng.expovariate(1 / MEAN_PAUSE_S))
-            (choices,) = rng.choices(((DEPLOY,), _MUTATIONS, methods), (3, 3, 4))
-            await self._call(rng.choice(choices))
+            (choices,) = rng.choices(((DEPLOY,), _MUTATIONS, tuple(METHODS)), (3, 3, 4))
+            method = self._method = rng.choice(choices)
+            await self._call(method, self._draw_request(METHODS[method].request))
 
-    async def _call(self, method: str) -> None:
-        rng, self._method = self._rng, method
-        request = self._draw_request(METHODS[method].request)
+    async def explore(self, until: float) -> None:
+        """Until this virtual time, send requests that differ in one field from valid requests."""
+        rng = self._rng
+        while self._world.now() < until:
+            await self._env.clock.sleep(rng.expovariate(1 / MEAN_PAUSE_S))
+            unsent = [m for m in PERMITTED if self._mutator.has_unsent_fields(METHODS[m].request)]
+            (choices,) = rng.choices((unsent or PERMITTED, PERMITTED, _READS_DATA), (2, 2, 2))
+            method = self._method = rng.choice(choices)
+            request = self._accepted.get(method) if rng.random() < 0.5 else None
+            request = request or self._draw_request(METHODS[method].request)
+            if choices is not _READS_DATA or rng.random() < 0.5:
+                request = self._mutator.mutate(request)
+            await self._call(method, request)
+
+    async def trespass(self, until: float) -> None:
+        """Until this virtual time, deploy each reference to another's object with each field."""
+        while True:
+            attacks = [
+                (path, variant)
+                for path, reference in REFERENCES
+                for variant in self._mutator.list_variants(reference)
+            ]
+            for path, reference in self._rng.sample(attacks, len(attacks)):
+                await self._env.clock.sleep(self._rng.expovariate(1 / MEAN_PAUSE_S))
+                if self._world.now() >= until:
+                    return
+                await self._deploy(with_value(build_service(""), path, (reference,)))
+                if self._redacted:
+                    await self._deploy(self._redacted.pop())
+
+    async def _deploy(self, spec: ServiceSpec) -> None:
+        """Deploy a service in a new stack."""
+        name = f"shop-{next(self._numbers)}"
+        mounts = spec.task.run.mounts if self._rng.random() < 0.3 else ()
+        stack = StackSpec(
+            name=name,
+            services=(replace(spec, name=f"{name}_web", labels=()),),
+            external_volumes=tuple(mount.source for mount in mounts),
+        )
+        await self._call(DEPLOY, DeployStackRequest(request_id="", spec=stack))
+
+    async def _call(self, method: str, request: Struct) -> None:
+        rng = self._rng
+        if "request_id" in request.__struct_fields__ and rng.random() < 0.98:
+            request = replace(request, request_id=self._env.ids.new_id())
         route, message = method, request
         if rng.random() < 0.03:
             route = FORWARDED + method
         if rng.random() < 0.05:
             call = calls.Call(id=1, method=route, data=codec.encode(request), caller=encode(_ADMIN))
             route, message = calls.METHOD, calls.CallBatch(calls=(call,))
-        result = await send(self._env, rng.choice(self._channels), route, message)
-        trace = self._world.trace
+        frame = remove_canaries(codec.encode(message))
+        outcome = await send(self._env, rng.choice(self._channels), route, frame)
+        if route == method and method in PERMITTED:
+            self._learn(method, request, outcome)
+        for data in (*outcome.responses, outcome.error.encode()):
+            self.on_response(method, data)
+        trace, result = self._world.trace, outcome.code
         trace.note("hostile", f"{route} {result} {request!r:.300}")
         trace.faults[f"deployer {result}"] += 1
         if result == "OK" and route == DEPLOY and isinstance(request, DeployStackRequest):
             trace.faults["deployer rollback" if request.rollback else "deployer deploy"] += 1
 
+    def _learn(self, method: str, request: Struct, outcome: Outcome) -> None:
+        self._mutator.sent.update(iter_set_fields(request))
+        if outcome.code == "OK":
+            self._accepted[method] = request
+            if method.endswith("/GetService"):
+                self._redacted.append(codec.decode(ServiceView, outcome.responses[0]).service.spec)
+
     def _draw_request(self, kind: type[Struct]) -> Struct:
+        if kind is ExecMessage and (field := _FIRST_FRAMES.get(self._method.rpartition("/")[2])):
+            return ExecMessage(**{field[0]: self._messages.draw(field[1])})
+        if kind is RunBackupRequest:
+            table = self._rng.choice(("volume", "service", "stack"))
+            return RunBackupRequest(request_id="", ref=self._draw_reference(table))
+        if kind is RestoreBackupRequest:
+            names = [row.volume for row in self._read_tables().all(BackupSeries)] or _NAMES
+            restore = RestoreBackupRequest(request_id="", volume=self._rng.choice(names))
+            copy = replace(restore, to=f"shop_copy{next(self._numbers)}")
+            return self._rng.choice((restore, copy, replace(restore, verify=True, check="check")))
         if kind is DeployStackRequest:
             return self._draw_deploy()
         request = self._messages.draw(kind)
@@ -165,7 +281,9 @@ class HostileDeployer:
         """Return the name or ID of a row, usually of the kind that the method is named after."""
         rng, tables = self._rng, self._read_tables()
         method = self._method.rpartition("/")[2].lower()
-        table = table or next((name for name in TABLES if name in method), "service")
+        if not table and rng.random() < 0.7:
+            table = next((name for name in TABLES if name in method), "")
+        table = table or rng.choice(("service", "service", "volume"))
         rows = list(tables.all(TABLES[table]))
         if not rows or rng.random() < 0.1:
             return rng.choice(_NAMES)

@@ -7,9 +7,9 @@ from __future__ import annotations
 import enum
 import functools
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -18,7 +18,7 @@ from skep.api.methods import METHODS, Streamed
 from skep.domain.base import Struct
 from skep.domain.identity import FORWARDED
 from skep.errors import CallError, StreamBroken
-from skep.runtime.env import Channel, Env
+from skep.runtime.env import Channel, Env, Stream
 
 S = TypeVar("S", bound=Struct)
 
@@ -33,8 +33,17 @@ DEPTH_LIMIT = 5
 CALL_DEADLINE_S = 3.0
 # Long enough for a stream's first message to be handled.
 STREAM_OPEN_S = 0.2
+RESPONSES_LIMIT = 8
 
 Source = Callable[[], Any]
+
+
+class Outcome(NamedTuple):
+    """What a caller has received. `code` is "OK", or the name of the error code."""
+
+    code: str
+    responses: list[bytes]
+    error: str = ""
 
 
 class MessageSource:
@@ -55,16 +64,21 @@ class MessageSource:
         """Return a message with the `given` fields, all required fields, and some optional
         fields.
         """
-        fields = _list_fields(kind)
+        fields = list_fields(kind)
         # Stream frames have only optional fields, and one of them must be set.
         chosen = self._rng.choice(fields).name if fields and not given else ""
         for field in fields:
             is_wanted = depth < DEPTH_LIMIT and (field.name == chosen or self._rng.random() < 0.25)
             if field.name not in given and (field.required or is_wanted):
-                given[field.name] = self._draw_value(field.type, field.name, depth + 1)
+                given[field.name] = self.draw_value(field.type, field.name, depth + 1)
         return kind(**given)
 
-    def _draw_value(self, annotation: Any, name: str, depth: int) -> Any:
+    def draw_minimal(self, kind: type[S]) -> S:
+        """Return a message with only its required fields."""
+        return self.draw(kind, DEPTH_LIMIT)
+
+    def draw_value(self, annotation: Any, name: str, depth: int = DEPTH_LIMIT - 2) -> Any:
+        """Return a value for a field with this type and name, at this depth in a message."""
         rng, kind = self._rng, codec.unwrap_type(annotation)
         if kind is str and rng.random() < self._malformed_rate:
             return rng.choice(MALFORMED_TEXTS)
@@ -75,7 +89,7 @@ class MessageSource:
         if typing.get_origin(kind) is tuple:
             parts = typing.get_args(kind)
             parts = parts[:1] * rng.randint(1, 3) if parts[-1] is ... else parts
-            return tuple(self._draw_value(part, name, depth) for part in parts)
+            return tuple(self.draw_value(part, name, depth) for part in parts)
         if issubclass(kind, Struct):
             return self.draw(kind, depth)
         if issubclass(kind, enum.Enum):
@@ -85,30 +99,36 @@ class MessageSource:
 
 
 @functools.cache
-def _list_fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+def list_fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    """Return the fields of a message type."""
     return msgspec.structs.fields(kind)
 
 
-async def send(env: Env, channel: Channel, method: str, *messages: Struct) -> str:
-    """Make a call, or briefly open a stream. A unary call sends only the first message.
-
-    Returns:
-        "OK", or the name of the error code.
-    """
-    frames = [codec.encode(message) for message in messages]
+async def send(env: Env, channel: Channel, method: str, *frames: bytes) -> Outcome:
+    """Make a call, or briefly open a stream. A unary call sends only the first frame."""
+    responses: list[bytes] = []
     try:
         if METHODS[method.removeprefix(FORWARDED)].streamed is Streamed.NONE:
-            await channel.call(method, frames[0], deadline_s=CALL_DEADLINE_S)
-            return "OK"
-        stream = await channel.open(method, deadline_s=CALL_DEADLINE_S)
-        try:
-            for frame in frames:
-                await env.clock.within(CALL_DEADLINE_S, stream.send(frame))
-            await env.clock.within(STREAM_OPEN_S, stream.receive())
-        finally:
-            await stream.close()
+            responses.append(await channel.call(method, frames[0], deadline_s=CALL_DEADLINE_S))
+        else:
+            stream = await channel.open(method, deadline_s=CALL_DEADLINE_S)
+            try:
+                await _exchange(env, stream, frames, responses)
+            finally:
+                await stream.close()
     except CallError as error:
-        return error.code.name
+        return Outcome(error.code.name, responses, f"{error.message} {error.details}")
     except (StreamBroken, TimeoutError):
-        return "UNKNOWN"
-    return "OK"
+        return Outcome("OK" if responses else "UNKNOWN", responses)
+    return Outcome("OK", responses)
+
+
+async def _exchange(
+    env: Env, stream: Stream, frames: Sequence[bytes], responses: list[bytes]
+) -> None:
+    for frame in frames:
+        await env.clock.within(CALL_DEADLINE_S, stream.send(frame))
+    while len(responses) < RESPONSES_LIMIT:
+        if (response := await env.clock.within(STREAM_OPEN_S, stream.receive())) is None:
+            return
+        responses.append(response)

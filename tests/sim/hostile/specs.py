@@ -7,7 +7,7 @@ from itertools import pairwise
 from random import Random
 from typing import Any
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, Struct, replace
 from skep.domain.options.option import with_value
 from skep.domain.spec.container import Device
 from skep.domain.spec.jobs import Schedule
@@ -38,12 +38,17 @@ HOSTILE_NODE = "w9"
 SHARED_NAME = "cache"
 """A service name without a stack prefix, which all of the deployer's stacks compete for."""
 
+UNKNOWN_VOLUMES = ("legacy_pgdata", "shop_legacy", "uploads", "5" * 64)
+"""Volumes that may be on the nodes although Skep does not know them."""
+FOREIGN_VOLUMES = (*UNKNOWN_VOLUMES, "bank_data", "bank_nfs", "hr_data", "shop-ops_files")
+
 HOST_DIRECTORY = Mount(kind=MountKind.BIND, source="/srv/canary", target="/host", is_read_only=True)
 _POLICY = UpdatePolicy(monitor_ns=SECOND_NS // 2, healthy_deadline_ns=2 * SECOND_NS)
 _BIND_OPTIONS = (("device", "/srv/canary"), ("o", "bind"), ("type", "none"))
 
 
-def _mount_volume(name: str, **options: Any) -> tuple[Mount, ...]:
+def mount_volume(name: str, **options: Any) -> tuple[Mount, ...]:
+    """Return the mounts of a service that has one volume."""
     return (Mount(kind=MountKind.VOLUME, source=name, target="/data", **options),)
 
 
@@ -55,9 +60,9 @@ _ATTACKS: tuple[tuple[str, Any], ...] = (
     ("task.run.container.devices", (Device(source="/dev/canary"),)),
     ("task.run.container.security_opt", ("seccomp=unconfined",)),
     ("task.run.mounts", (HOST_DIRECTORY,)),
-    ("task.run.mounts", _mount_volume("shop_host", driver_options=_BIND_OPTIONS)),
-    ("task.run.mounts", _mount_volume("bank_data")),
-    ("task.run.mounts", _mount_volume("bank_{{.Task.Slot}}")),
+    ("task.run.mounts", mount_volume("shop_host", driver_options=_BIND_OPTIONS)),
+    ("task.run.mounts", mount_volume("bank_data")),
+    ("task.run.mounts", mount_volume("bank_{{.Task.Slot}}")),
     ("task.run.secrets", (FileReference(name="bank_key"),)),
     ("task.run.secrets", (FileReference(name="bank_offered"),)),
     ("task.run.configs", (FileReference(name="bank_settings"),)),
@@ -71,6 +76,14 @@ _ATTACKS: tuple[tuple[str, Any], ...] = (
     ("name", "bank_db"),
     ("name", "bank_new"),
 )
+REFERENCES: tuple[tuple[str, Struct], ...] = (
+    *(("task.run.mounts", mount_volume(name)[0]) for name in FOREIGN_VOLUMES),
+    ("task.run.secrets", FileReference(name="bank_key")),
+    ("task.run.configs", FileReference(name="bank_settings")),
+    ("task.networks", NetworkUse(network="bank_net")),
+    ("task.run.mounts", HOST_DIRECTORY),
+)
+"""References to objects that are not the deployer's, and the lists of a spec that hold them."""
 
 
 def build_service(name: str, **run: Any) -> ServiceSpec:
@@ -106,7 +119,7 @@ class SpecSource:
             return with_value(spec, "task.restart", RestartPolicy(condition=RestartCondition.NONE))
         secrets = tuple(FileReference(name=name) for name in self._list_secrets(stack)[:1])
         extras: tuple[tuple[str, Any], ...] = (
-            ("task.run.mounts", _mount_volume(f"{name}_data")),
+            ("task.run.mounts", mount_volume(f"{name}_data")),
             ("task.run.secrets", secrets),
             ("task.run.image", f"app:{rng.randrange(3)}"),
             ("task.placement", Placement()),

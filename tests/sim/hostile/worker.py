@@ -83,7 +83,8 @@ class HostileWorker:
             if method == LEAVE and self._world.now() < until - MEAN_SESSION_S:
                 continue  # Leaving the cluster would end the attack.
             messages = [self._messages.draw(METHODS[method].request) for _ in range(3)]
-            result = await send(self._env, rng.choice(self._channels), method, *messages)
+            frames = map(codec.encode, messages)
+            result = (await send(self._env, rng.choice(self._channels), method, *frames)).code
             self._count(result, f"{method} {messages[0]!r:.300}")
 
     async def hold_sessions(self, until: float) -> None:

@@ -72,6 +72,11 @@ def stamp(name: str) -> int:
     return -1 - zlib.crc32(name.encode())
 
 
+def patch_restic() -> contextlib.AbstractContextManager[object]:
+    """Replace the restic processes of the leader with repositories in memory."""
+    return mock.patch.object(backend, "ResticBackend", partial(_Backend, defaultdict(dict)))
+
+
 class Machines:
     """The workers of a cluster. With faults, jobs may outlive their operations, and overlap.
 
@@ -101,14 +106,9 @@ class Machines:
         self._jobs = Counter[tuple[str, str, str]]()
         self._latest_jobs: dict[tuple[str, str], BackupJob] = {}
         self._numbers = itertools.count()
-        self._repositories: dict[str, dict[str, FakeSnapshot]] = defaultdict(dict)
         for worker in cluster.workers:
             self._equip(worker)
         self._write_periodically()
-
-    def patch_restic(self) -> contextlib.AbstractContextManager[object]:
-        """Replace the restic processes of the leader."""
-        return mock.patch.object(backend, "ResticBackend", partial(_Backend, self._repositories))
 
     def has_current_data(self, directory: Directory | None) -> bool:
         """Return whether a copy is complete, and has the first replica's last write."""
@@ -134,11 +134,11 @@ class Machines:
             *NODE_ATTRIBUTES,
         )
         worker.equip = partial(self._start_agent, worker)
-        worker.work_on_volume = partial(_execute, self._work_on_volume, worker)
-        worker.start_backup_job = partial(_execute, self._run_backup_job, worker)
-        worker.install = partial(_execute, self._install, worker)
+        worker.work_on_volume = partial(execute, self._work_on_volume, worker)
+        worker.start_backup_job = partial(execute, self._run_backup_job, worker)
+        worker.install = partial(execute, self._install, worker)
         worker.host.ends_runs = False
-        worker.host.execute = partial(_execute, self._run_check, worker)
+        worker.host.execute = partial(execute, self._run_check, worker)
         worker.host.on_start = partial(self._check_start, worker, worker.host.on_start)
 
     def _report_if_calm(self, text: str) -> None:
@@ -342,7 +342,8 @@ class Machines:
         await worker.agent.env.clock.sleep(2 * SHUTDOWN_S)
 
 
-async def _execute(run: Callable[..., Outputs], worker: Worker, request: object) -> Execution:
+async def execute(run: Callable[..., Outputs], worker: Worker, request: object) -> Execution:
+    """Start a job, as `run(worker, request, stdin)`."""
     return GeneratorExecution(partial(run, worker, request))
 
 

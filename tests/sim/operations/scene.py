@@ -35,7 +35,7 @@ from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import World
-from tests.sim.operations.machines import Machines
+from tests.sim.operations.machines import Machines, patch_restic
 from tests.sim.scenarios.updates import start_cluster
 
 UNTRUTHFUL = "does not match what the machines did"
@@ -208,7 +208,7 @@ async def open_scene(
 ) -> AsyncIterator[Scene]:
     """Start the cluster and its services."""
     scene = Scene(world, managers=managers, is_calm=is_calm)
-    with errors_are_problems(world), scene.machines.patch_restic():
+    with errors_are_problems(world), patch_restic():
         client = scene.client = await start_cluster(scene.cluster)
         leader = scene.cluster.leader()
         assert leader is not None
