@@ -17,6 +17,7 @@ from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import IdempotencyRecord, Object, Task
 from skep.domain.rows.users import AuditEntry
+from skep.domain.tasktext import drop_task_text, may_contain_task_text
 from skep.errors import Fatal
 from skep.manager.database.store.core.tables import KINDS, TABLES, Tables
 
@@ -108,8 +109,18 @@ def decode_row(wire: WireChange) -> Object:
 
 
 def encode_row(row: Object) -> WireChange:
-    """Return the change that writes `row`."""
-    return WireChange(kind=KINDS[type(row)], id=row.id, data=msgspec.Raw(_encoder.encode(row)))
+    """Return the change that writes `row`.
+
+    If a plain string field holds task text, the row is written with summaries only. No manager
+    could decode it otherwise, and the type checker cannot see such a mistake in `replace`.
+    """
+    kind, data = KINDS[type(row)], _encoder.encode(row)
+    if may_contain_task_text(data):
+        try:
+            _row_decoders[kind].decode(data)
+        except msgspec.ValidationError:
+            data = _encoder.encode(drop_task_text(row))
+    return WireChange(kind=kind, id=row.id, data=msgspec.Raw(data))
 
 
 def wire_size(change: WireChange) -> int:

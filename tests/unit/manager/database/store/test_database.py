@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import AuditEntry
+from skep.domain.tasktext import quote
 from skep.manager.database.store.core import command as module
 from skep.manager.database.store.core.command import (
     CHANGE_FRAME_BYTES,
@@ -52,6 +53,16 @@ def content(database: Database) -> list[Object]:
 
 def without_stamps(row: Object) -> Object:
     return replace(row, version=0, created_at_ns=0, updated_at_ns=0)
+
+
+def test_task_text_in_a_plain_field_is_committed_as_its_summary() -> None:
+    text = "failed: " + quote("canary")
+    failed = replace(task(), status=replace(task().status, error=text))
+    plain, typed = Database().apply(1, write(replace(node(), name=text), failed))
+    assert isinstance(plain.row, Node)
+    assert plain.row.name == "failed: [redacted]"
+    assert isinstance(typed.row, Task)
+    assert typed.row.status.error == text
 
 
 def test_a_change_has_its_commits_version_and_the_replaced_object() -> None:
