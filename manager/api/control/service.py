@@ -14,6 +14,7 @@ from skep.api import codec
 from skep.api.methods import METHODS
 from skep.domain.base import Struct, encode, replace
 from skep.domain.checks.service import check_request_id
+from skep.domain.confidential import REDACTED
 from skep.domain.fairness import RateLimiter
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
@@ -225,7 +226,7 @@ class Control:
             # Capture the caller now: transactions of several callers run together in a different
             # task.
             caller = current_caller.get()
-            request = self._resolve(caller, method, sent)
+            request = self._resolve(caller, method, sent, data)
             await self._throttle(caller, request, len(data if request is sent else encode(request)))
 
             def authorize() -> None:
@@ -283,7 +284,9 @@ class Control:
                 await self._env.clock.sleep(wait_s)
                 await self._meter.wait()
 
-    def _resolve(self, caller: Caller | None, method: str, request: S) -> S:
+    def _resolve(self, caller: Caller | None, method: str, request: S, data: bytes) -> S:
+        if REDACTED.encode() not in data:
+            return request
         tables = self._store.tables
         resolve = functools.partial(resolve_placeholders, tables, caller, method, request)
         return self._meter.run_limited(resolve)
@@ -347,7 +350,7 @@ class Control:
         await self._meter.wait()
         caller = current_caller.get()
         self._check_early(caller, PLAN, request)
-        request = self._resolve(caller, PLAN, request)
+        request = self._resolve(caller, PLAN, request, data)
         # A plan is never a retry.
         deploy = replace(request.deploy, request_id="")
         pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
