@@ -37,6 +37,7 @@ THIRD_PARTY = {
 """The functions that classify the messages of another program."""
 
 WORDING_ONLY = {
+    "skep/domain/tasktext.py:__contains__",
     "skep/errors.py:relabel_field",
     "skep/explain/stacks.py:_with_name",
     "skep/stackfile/reader.py:describe",

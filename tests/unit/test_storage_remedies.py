@@ -78,6 +78,8 @@ REMEDIES = {
         "volume move",
     ),
     "e2e/test_storage.py::test_shared_volumes_on_built_in_storage": ("storage enable",),
+    "unit/manager/workloads/authorization/test_ownership.py"
+    "::test_later_stack_with_a_nested_name_does_not_use_a_volume_silently": ("stack deploy",),
 }
 """The commands that each test carries out, without their arguments."""
 

@@ -64,7 +64,8 @@ def test_template_config_or_secret(shell: Shell, kind: str) -> None:
     assert shell.rows(f"{kind} ls")[0]["is_template"] is True
     path = shell.file("hidden {{.Hidden}}")
     assert shell.skep(f"{kind} create --template-driver golang b {path}") == 2
-    assert ("Hidden" in shell.err) is (kind == "config")
+    assert "unknown template" in shell.err
+    assert "Hidden" not in shell.err
 
 
 @pytest.mark.parametrize("kind", ["config", "secret"])
