@@ -15,6 +15,7 @@ import msgspec
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.logs import LogLine
+from skep.domain.tasktext import quote
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.core.lines import format_position, parse_position
@@ -273,7 +274,7 @@ class ContainerLog:
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None
-            raise Retryable(f"failed to read logs: {error.message}") from error
+            raise _describe_failure(error) from error
         return msgspec.json.decode(body, type=_Container)
 
     async def _request(self, *, follow: bool) -> None:
@@ -294,7 +295,7 @@ class ContainerLog:
                     f"log driver {self._driver!r} does not store logs on the node; read them at "
                     "the driver's destination"
                 ) from error
-            raise Retryable(f"failed to read logs: {error.message}") from error
+            raise _describe_failure(error) from error
 
     def _params(self, *, follow: bool) -> dict[str, Any]:
         params: dict[str, Any] = {
@@ -338,3 +339,9 @@ async def last_lines(api: DockerApi, env: Env, container: str, count: int) -> li
     """Return the last log lines of an exited container as strings."""
     lines = await read_tail(api, env, container, count)
     return [line.text.decode(errors="replace") for line in lines]
+
+
+def _describe_failure(error: ApiError) -> Retryable:
+    # The engine's message can quote a logging option, and viewers receive this error.
+    reason = quote(error.message, f"the engine responded with status {error.status}")
+    return Retryable("failed to read logs: " + reason)

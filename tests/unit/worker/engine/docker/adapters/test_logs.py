@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from skep.domain.messages.logs import LogLine, LogStream
-from skep.errors import Rejected
+from skep.domain.tasktext import error_text, reveal
+from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.lines import PIECE_BYTES
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.logs import ContainerLog, open_log
@@ -323,6 +324,17 @@ def test_driver_without_local_logs_is_rejected(engine: Dockerd) -> None:
         container = harness.run_to_completion("echo", "hello", driver="none")
         with pytest.raises(Rejected, match="log driver 'none' does not store logs on the node"):
             await harness.log(container, ALL)
+
+    run_with_harness(engine, body)
+
+
+def test_error_does_not_quote_a_logging_option(engine: Dockerd) -> None:
+    async def body(harness: Harness) -> None:
+        container = harness.create("true", options={"env-regex": "(canary"})
+        with pytest.raises(Retryable, match="failed to read logs") as caught:
+            await harness.log(container, ALL)
+        assert "canary" in reveal(error_text(caught.value))
+        assert "canary" not in str(caught.value)
 
     run_with_harness(engine, body)
 
