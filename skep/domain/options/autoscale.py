@@ -6,6 +6,7 @@ import re
 from urllib.parse import urlsplit
 
 from skep.domain.base import SECOND_NS
+from skep.domain.confidential import REDACTED
 from skep.domain.options.option import Option, Type, within
 from skep.domain.options.types import between, duration, number
 from skep.domain.options.values import BadValue
@@ -47,6 +48,8 @@ def _find_command_problem(argv: tuple[str, ...]) -> str:
 
 
 def _find_url_problem(url: str) -> str:
+    if url == REDACTED:
+        return ""  # The managers replace it with the stored URL, or reject it.
     # The value is not quoted, because a URL can contain a password.
     try:
         parts = urlsplit(url)
