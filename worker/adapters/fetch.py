@@ -58,7 +58,7 @@ def main() -> None:
         if response.length:
             sys.exit("the response is incomplete")
     except (OSError, ValueError, http.client.HTTPException) as error:
-        sys.exit(f"request to {url.hostname} failed: {error}")
+        sys.exit(f"the request failed: {error}")
 
 
 if __name__ == "__main__":
