@@ -135,6 +135,7 @@ SCENARIOS = {
     "reverted": "tests.sim.scenarios.reverts:reverted",
     "reverted-with-agent": "tests.sim.scenarios.reverts:reverted_with_agent",
     "survivors": "tests.sim.scenarios.reverts:survivors",
+    "false-claim": "tests.sim.scenarios.reverts:false_claim",
     "false-report": "tests.sim.scenarios.reverts:false_report",
     "duplicates": "tests.sim.scenarios.duplicate_nodes:locked_out",
     "duplicate-accepted": "tests.sim.scenarios.duplicate_nodes:accepted",

@@ -202,6 +202,7 @@ STEPS = (
     "reverted-worker",
     "forgotten-move",
     "restored-before-move",
+    "false-claim",
     "false-report",
     "retention",
     "survivors",

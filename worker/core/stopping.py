@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
 from skep.domain.members import drain_timeout_ns
-from skep.domain.messages.session import Assignment
+from skep.domain.messages.session import ORPHANED, Assignment
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.principal import UNKNOWN_PRINCIPAL
 from skep.domain.rows.objects import Task, TaskStatus
@@ -13,8 +13,6 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.worker.engine.protocol import ExistingTask
 
-# Revision of a task without an assignment. Real revisions start at 1.
-ORPHANED = 0
 # Netproxies apply a new version within a second, even after a reconnect. If the managers are
 # unreachable, a task must still stop within a reasonable time.
 DRAIN_DEADLINE_S = 5.0
@@ -57,7 +55,9 @@ def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
 
 
 def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
-    """Return `assignment` with the stop policy of `latest`."""
+    """Return `assignment` with the stop policy of `latest`, unless that has no spec."""
+    if latest.task.revision == ORPHANED:
+        return assignment
     spec, policy = assignment.spec, stop_policy(latest.spec.task.run)
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))

@@ -170,6 +170,8 @@ class ExecProxy:
             except CallError as error:
                 self.note(method, task.name, error.message)
                 raise
+        if task.is_reported:
+            raise failed_precondition(f"task {task.name} ({task.id}) is being replaced")
         if not task.status.is_up or task.node_id is None:
             raise failed_precondition(
                 f"task {task.name} ({task.id}) is {task.status.state.value}; it must be running"

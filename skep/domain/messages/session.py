@@ -184,6 +184,10 @@ class AssignmentKind(enum.Enum):
     INCREMENT = "increment"
 
 
+ORPHANED = 0
+"""The revision of a task that a node must stop without receiving its spec. Others start at 1."""
+
+
 class Assignment(Struct, frozen=True, kw_only=True):
     """A task with the spec of its revision."""
 

@@ -531,6 +531,10 @@ class Task(Object, frozen=True, kw_only=True):
     role: TaskRole = TaskRole.REGULAR
     target_node_id: NodeId | None = None
     """The only node that may run an extra task."""
+    is_reported: bool = False
+    """Whether only its node vouches for the task, after the managers were reverted. The row makes
+    its successor wait, and grants the node nothing: no spec, image, router keys or exec session.
+    """
 
     @property
     def is_extra(self) -> bool:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.rows.positions import StatePosition
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.census import Census
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
 from skep.manager.orchestration.services import ahead
 from skep.manager.orchestration.volumes import survivors
@@ -45,6 +47,13 @@ def _ignore_survivors(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(survivors, "find_survivor", lambda *_: None)
 
 
+def _send_claimed_specs(patch: pytest.MonkeyPatch) -> None:
+    read = Dependencies.assignment
+    patch.setattr(
+        Dependencies, "assignment", lambda self, task: read(self, replace(task, is_reported=False))
+    )
+
+
 _REPLACED = ("has started a replacement",)
 
 REVERTS = {
@@ -65,6 +74,9 @@ REVERTS = {
     ),
     "a leader waits for its nodes after a cold start": Ablation(
         _do_not_wait_for_nodes, "reverted-with-agent", range(1), _REPLACED
+    ),
+    "a claimed task is stopped without its spec": Ablation(
+        _send_claimed_specs, "false-claim", range(1), ("has received the spec",)
     ),
     "a release that is ahead is applied at once": Ablation(
         _wait_for_dependencies, "reverted", range(1), ("app on w1 would be changed",)

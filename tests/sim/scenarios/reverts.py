@@ -223,6 +223,37 @@ async def false_report(world: World) -> None:
         await _until_ahead(cluster)
 
 
+async def false_claim(world: World) -> None:
+    """An admin resumes by force after a worker has claimed a service that it may not run."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, managers=1, workers=2)
+        # A manager's agent cannot vouch for its tasks.
+        cluster.workers[0].role = NodeRole.MANAGER
+        client, liar = await start_cluster(cluster), cluster.workers[1]
+        cluster.checker.is_reverted = True
+        await client.services.create(_spec("db", "v1", "w1"))
+        await _until_running(cluster, ("db", "v1", "w1"))
+        assert liar.view is not None
+        core = liar.view.core
+        assert core is not None
+        core.position = StatePosition(epoch_id="forged", version=1 << 40)
+        forged = (HeldTask(id=TaskId("forged"), service_name="db", slot=1, is_live=True),)
+        with mock.patch.object(agent, "list_held_tasks", return_value=forged):
+            cluster.processes[0].crash()
+            cluster.processes[0].boot()
+            await _until_ahead(cluster, "w2")
+
+        def check() -> None:
+            if any(machine.assignment.spec.task.run.command for machine in core.tasks):
+                raise Violation("a worker has received the spec of a task that it claimed")
+
+        world.always(check)
+        await _expect_rejection(client, "db.1 would not use the data that w2 reports")
+        await client.recovery.resume(force=True)
+        await client.services.update("db", _spec("db", "v2", "w1"))
+        await _until_running(cluster, ("db", "v2", "w1"))
+
+
 async def survivors(world: World) -> None:
     """Restore the managers from a backup, while the workers keep their volumes and host paths.
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from skep.domain.base import VolumeId, replace
 from skep.domain.release_digest import release_digest
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     AnonymousMount,
@@ -28,14 +29,14 @@ from skep.manager.operations.backups.core.settings import get_settings, save_set
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId
 from skep.manager.operations.recovery.core.survivors import describe_bypassed
-from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.filters import incompatibility, loads_by_node
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.ahead import is_superseded, list_claims
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
-from skep.manager.orchestration.volumes.copies import needs_data
+from skep.manager.orchestration.volumes.copies import needs_data, without_copies
 
 LINES_LIMIT = 40
 
@@ -58,6 +59,7 @@ class _Claim(NamedTuple):
             node_id=self.node.id,
             retains_volumes=bool(self.held.volumes),
             volumes=self.held.volumes,
+            is_reported=True,
         )
 
 
@@ -67,6 +69,7 @@ def discard_newer_state(
     """Subject nodes that are ahead to the database, and return what that stops or changes.
 
     Their tasks are replaced, and the replacements use the data that those tasks have written.
+    Reports are untrusted, so no slot follows its data to a node that may not run the service.
 
     Raises:
         CallError: A service would be stopped or changed, and `force` is not set.
@@ -80,9 +83,21 @@ def discard_newer_state(
     )
     found = sorted(_find_claims(tx, nodes), key=lambda claim: claim.held.created_at_ns)
     # A slot may have moved between two of the nodes.
-    for claim in {(claim.service.id, claim.held.slot): claim for claim in found}.values():
-        if claim.service.spec.mode.is_counted:
-            effects += _follow_data(tx, claim, new_id)
+    latest: dict[tuple[str, int], _Claim] = {}
+    reader = RequirementsReader(tx)
+    for claim in (claim for claim in found if claim.service.spec.mode.is_counted):
+        if (requirements := reader.read(task := claim.build_task())) is None:
+            continue
+        if (reason := incompatibility(claim.node, requirements)) is None:
+            latest[claim.service.id, task.slot] = claim
+        elif requirements.volumes or task.volumes:
+            effects.append(
+                f"{task.name} would not use the data that {claim.node.name} reports, because it "
+                f"cannot run there ({reason.replace('1 node', 'that node')}); if it did run there, "
+                "restore the node's labels, and otherwise remove the node"
+            )
+    for claim in latest.values():
+        effects += _follow_data(tx, claim, new_id)
     effects += (effect for node in nodes for effect in _describe_stranded(tx, node))
     effects = list(dict.fromkeys(effects))
     if len(effects) > LINES_LIMIT:
@@ -174,8 +189,9 @@ def _follow_data(tx: Transaction, claim: _Claim, new_id: NewId) -> list[str]:
         if old not in locations and old.node_id != node.id
         if (other := tx.get(Node, old.node_id))
     ]
+    before = {name: row.locations for name in changed if (row := tx.named(Volume, name))}
     write_locations(tx, changed, new_id)
-    for volume in filter(None, (tx.named(Volume, name) for name in changed)):
+    for volume in filter(None, (tx.named(Volume, name) for name in before)):
         # The source of a move was resumed first, and the slot has been waiting for this node.
         resolved = [
             lost
@@ -183,11 +199,26 @@ def _follow_data(tx: Transaction, claim: _Claim, new_id: NewId) -> list[str]:
             if (lost.service_name, lost.slot, lost.moved_to)
             == (task.service_name, task.slot, node.name)
         ]
-        if resolved:
-            left = (*volume.former_locations, *(at.location for at in resolved if at.location))
-            lost = tuple(entry for entry in volume.lost if entry not in resolved)
-            tx.update(replace(volume, lost=lost, former_locations=left))
+        left = (*before[volume.name], *(at.location for at in resolved if at.location))
+        lost = tuple(entry for entry in volume.lost if entry not in resolved)
+        if (updated := _with_old_copies(tx, replace(volume, lost=lost), left)) != volume:
+            tx.update(updated)
     return effects
+
+
+def _with_old_copies(tx: Transaction, volume: Volume, places: Sequence[VolumeLocation]) -> Volume:
+    """Return a volume that lists the data in vacated places, as it would after a move."""
+    for place in () if volume.is_bind else places:
+        node_id = place.node_id
+        if volume.is_located_on(node_id) or not needs_data(tx, volume, place):
+            continue
+        old = RetainedCopy(node_id=node_id, engine=place.engine, retained_at_ns=tx.now_ns)
+        volume = replace(
+            without_copies(volume, node_id),
+            former_locations=tuple(at for at in volume.former_locations if at.node_id != node_id),
+            retained_copies=(*volume.without_old_copy(node_id), old),
+        )
+    return volume
 
 
 def _retain_anonymous_volumes(tx: Transaction, claim: _Claim, new_id: NewId) -> None:

@@ -6,7 +6,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, ServiceId, replace
-from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
+from skep.domain.messages.session import (
+    ORPHANED,
+    Assignment,
+    FileDependency,
+    FileKind,
+    RegistryCredentials,
+)
+from skep.domain.principal import UNKNOWN_PRINCIPAL
 from skep.domain.rows.copies import ExpectedCopy, LocalCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -21,6 +28,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import select_credentials
+from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
 from skep.manager.database.store.core.tables import View
@@ -46,6 +54,8 @@ class Dependencies:
     def assignment(self, task: Task) -> Assignment | None:
         """Return a task's assignment: its revision's spec with the latest stop policy."""
         cached = self._cached_assignment(task)
+        if cached is not None and task.is_reported:
+            return _build_stop_request(task, cached.spec.task.engine)
         return None if cached is None else replace(cached, task=task, copies=self.copies(task))
 
     def copies(self, task: Task) -> tuple[ExpectedCopy, ...]:
@@ -54,7 +64,7 @@ class Dependencies:
         Storage without a location on the node is not recorded, as for the run that loads a dump.
         The node's own report is then confirmed, so that the task does not wait.
         """
-        assignment = None if task.is_terminal else self._cached_assignment(task)
+        assignment = None if task.is_terminal or task.is_reported else self._cached_assignment(task)
         if assignment is None or task.node_id is None:
             return ()
         spec, node_id = assignment.spec, task.node_id
@@ -151,3 +161,9 @@ class Dependencies:
         if row is None:
             return None
         return RegistryCredentials(server=row.name, username=row.username, password=row.password)
+
+
+def _build_stop_request(task: Task, engine: str) -> Assignment:
+    """Return an assignment without a spec. A node that runs the task already has that."""
+    spec = ServiceSpec(name=task.service_name, task=TaskSpec(run=RunSpec(), engine=engine))
+    return Assignment(task=replace(task, revision=ORPHANED), spec=spec, principal=UNKNOWN_PRINCIPAL)

@@ -58,7 +58,8 @@ class Routers:
             for service in self._services
             for task in view.tasks_of_service(service, include_extra=True)
         )
-        self._nodes = frozenset(task.node_id for task in tasks if is_placed(task))
+        placed = (task for task in tasks if is_placed(task) and not task.is_reported)
+        self._nodes = frozenset(task.node_id for task in placed)
 
 
 def _files(view: View) -> RouterFiles:

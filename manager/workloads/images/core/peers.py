@@ -53,7 +53,7 @@ def may_read_pulled(view: View, node_id: str, repository: str, digest: str, logi
     logins = [row.name for row in view.all(Registry)]
     for task in view.tasks_of_node(node_id):
         spec = revisions.spec_of(view, task.service_id, task.revision)
-        if task.is_terminal or spec is None:
+        if task.is_terminal or task.is_reported or spec is None:
             continue
         stack = revisions.stack_name(view, view.get(Service, task.service_id))
         for name in pulled_images(spec):
@@ -73,7 +73,7 @@ def _nodes_using(view: View, digest: str, reader: str) -> list[Node]:
     }
     for service_id in {id_ for id_, _ in specs}:
         for task in view.tasks_of_service(service_id, include_extra=True):
-            if task.node_id is not None and (service_id, task.revision) in specs:
+            if task.node_id and not task.is_reported and (service_id, task.revision) in specs:
                 node_ids[task.node_id] = None
     nodes = (view.get(Node, id_) for id_ in node_ids)
     reachable = [

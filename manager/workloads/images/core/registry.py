@@ -298,7 +298,7 @@ def may_read(view: View, node_id: str, digest: str) -> bool:
         if image.digest == digest and any(copy.node_id == node_id for copy in image.copies):
             return True
     for task in view.tasks_of_node(node_id):
-        if not task.is_terminal:
+        if not (task.is_terminal or task.is_reported):
             spec = revisions.spec_of(view, task.service_id, task.revision)
             if spec is not None and any(name.digest == digest for name in builtin_images(spec)):
                 return True

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from skep.domain.base import ClusterId, NodeId, VolumeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.options.constraints import are_met
 from skep.domain.rows.copies import LossCause
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
@@ -260,8 +261,12 @@ def only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocat
 def _other_network_node(view: View, volume: Volume, place: VolumeLocation) -> NodeId | None:
     """Return another node that can access a bind mount's files over a network file system."""
     other_nodes = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
-    mounting = (n.id for n in other_nodes if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
-    return next(mounting, None)
+    mounting = [n for n in other_nodes if filesystem_of(n, volume.name) is not Filesystem.LOCAL]
+    # Nodes report their own mounts, and the node with the location can read the path's backups.
+    service = view.named(Service, place.service_name)
+    constraints = () if service is None else service.spec.task.placement.constraints
+    node = min(mounting, key=lambda node: not are_met(constraints, node), default=None)
+    return None if node is None else node.id
 
 
 def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from skep.domain.base import SECOND_NS, NetworkId, TaskId, replace
-from skep.domain.messages.session import Assignment
+from skep.domain.messages.session import ORPHANED, Assignment
 from skep.domain.rows.objects import Attachment, TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
@@ -364,6 +364,8 @@ def test_stop_in_progress_picks_up_new_stop_policy() -> None:
         StartCall(Call.STOP, replace(with_grace(9), task=stopping))
     ]
     assert task.machine.assign(at(3.0), with_grace(9)) == []
+    without_spec = replace(with_grace(0), task=replace(stopping, revision=ORPHANED))
+    assert task.machine.assign(at(4.0), without_spec) == []
 
 
 def test_the_stop_may_return_before_the_wait() -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.session import Assignment
+from skep.domain.messages.session import ORPHANED, Assignment
 from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.core.events import Call
-from skep.worker.core.stopping import ORPHANED, retained_volumes
+from skep.worker.core.stopping import retained_volumes
 from skep.worker.engine.protocol import Prepared
 from tests.unit.worker.core.test_start_blockers import agent_running, finish_stop, starts
 from tests.unit.worker.fakes import assignment
