@@ -28,7 +28,11 @@ from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.audit import RecordCall, record_denials
-from skep.manager.workloads.authorization.core.permissions import check_volume, limited_user
+from skep.manager.workloads.authorization.core.permissions import (
+    check_deleted_copies,
+    check_volume,
+    limited_user,
+)
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volume_access import (
     build_job,
@@ -68,6 +72,8 @@ class VolumeOperations:
         if user is not None:
             with record_denials(self.note, METHOD, volume.name):
                 check_volume(view, user, volume)
+                if request.action is VolumeAction.DELETE:
+                    check_deleted_copies(user, volume, None)
         if volume.is_bind:
             raise failed_precondition(
                 f"{volume.name} is a bind mount, not a volume; access its files directly on the "

@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct
+from skep.domain.principal import DataRestriction
 
 REPORTED_COPIES_LIMIT = 5000
 """Maximum number of copies in one node's report."""
@@ -230,6 +231,10 @@ class RetainedCopy(Struct, frozen=True, kw_only=True):
     """Set while the node does not find the files, which may be on a disk that is not mounted."""
     is_deleting: bool = False
     """Whether the copy has expired or was removed, and the node has yet to delete the files."""
+    restriction: DataRestriction | None = None
+    """Set if the files were restricted when they were set aside, or are not known to be the
+    volume's. It applies to exporting, restoring and deleting the copy.
+    """
 
     @property
     def is_available(self) -> bool:

@@ -60,6 +60,8 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     """For a lost volume that starts empty, whether the node has files to set aside first."""
     was_partial: bool = False
     """Whether an earlier, interrupted restore had left the previous files incomplete."""
+    previous_restriction: DataRestriction | None = None
+    """That of the previous files, which their retained copy takes over."""
     discards_previous: bool = False
     """Whether the data fits only after the previous files are deleted, as `no_retain` allows."""
 

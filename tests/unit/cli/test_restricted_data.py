@@ -7,17 +7,23 @@ from unittest import mock
 
 import pytest
 
+from skep.domain.base import replace
+from skep.domain.messages.backups import BackupResult, RetainedFiles
+from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.principal import ADMIN_ONLY, DataRestriction
 from skep.domain.rows.backups import Backup, BackupKind
+from skep.domain.rows.copies import CopyState, RecordedCopy, RetainedCopy
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.manager.operations.backups.adapters import backend as adapter
 from skep.manager.operations.backups.core.restrictions import of_report
+from skep.manager.operations.moves import transfers
 from skep.manager.operations.restores import jobs
+from skep.manager.operations.restores.core import retention
 from skep.manager.operations.restores.core.steps import JobResult
 from tests.support.fake_backups import FakeBackend
 from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import fail, get_volume, succeed
+from tests.unit.cli.test_backup_restore import Nodes, fail, get_volume, succeed
 from tests.unit.cli.test_backup_restore import nodes as nodes
 
 FILES = """\
@@ -178,3 +184,87 @@ def test_output_of_a_verification_is_restricted(shell: Shell) -> None:
     for user, is_shown in (("olga", True), ("anna", False)):
         shell.cluster.act_as(user)
         assert ("canary" in succeed(shell, f"operation inspect {id_}")) is is_shown
+
+
+def add_copy(shell: Shell, *, is_unknown: bool) -> str:
+    """Give another node an unknown or an old copy of files_data, and return the node's name."""
+    volume = get_volume(shell, "files_data")
+    node = next(
+        row for row in map(shell.cluster.node, ("w1", "w2")) if not volume.is_located_on(row.id)
+    )
+    if is_unknown:
+        copy = RecordedCopy(node_id=node.id, engine="docker", state=CopyState.UNKNOWN)
+        shell.cluster.put(volume, copies=(*volume.copies, copy))
+    else:
+        old = RetainedCopy(node_id=node.id, engine="docker", retained_at_ns=0)
+        shell.cluster.put(volume, retained_copies=(old,))
+    return node.name
+
+
+def get_retained(shell: Shell) -> RetainedCopy:
+    (copy,) = (copy for copy in get_volume(shell, "files_data").retained_copies if copy.id)
+    return copy
+
+
+def check_only_admins_use(shell: Shell, copy: RetainedCopy) -> None:
+    shell.cluster.act_as("anna")
+    succeed(shell, "stack rm files")
+    for command in (
+        f"volume export files_data {shell.directory / 'out'} --retained {copy.id}",
+        f"backup restore files_data -y --retained {copy.id}",
+        f"volume rm files_data -fd --retained {copy.id}",
+        "volume rm files_data -fd",
+    ):
+        assert "only admins may export, restore or delete" in fail(shell, command)
+    shell.cluster.act_as("olga")
+    succeed(shell, f"volume rm files_data -fd --retained {copy.id}")
+
+
+@pytest.mark.parametrize("is_unknown", [False, True])
+@pytest.mark.parametrize(
+    "command",
+    ["volume move files_data %s --overwrite", "service recover files_app --latest -y --node %s"],
+)
+def test_replaced_files_are_for_admins_unless_they_were_the_volumes(
+    shell: Shell, nodes: Nodes, command: str, is_unknown: bool
+) -> None:
+    for node in map(shell.cluster.node, ("w1", "w2", "w3")):
+        attributes = tuple(sorted({*node.description.attributes, (PEER_PORT_ATTRIBUTE, "7418")}))
+        shell.cluster.put(
+            node, description=replace(node.description, attributes=attributes, address="192.0.2.1")
+        )
+    deploy(shell, PLAIN)
+    back_up(shell)
+    target = add_copy(shell, is_unknown=is_unknown)
+    if "recover" in command:
+        shell.cluster.kill_node(
+            get_volume(shell, "files_data").locations[0].node_id.removesuffix("-id")
+        )
+    with (
+        mock.patch.object(transfers, "run_job", nodes.run_job),
+        mock.patch.object(transfers.Transfer, "_run", return_value=1),
+        mock.patch.object(transfers.Transfer, "copy"),
+    ):
+        succeed(shell, command % target)
+    copy = get_retained(shell)
+    if is_unknown:
+        check_only_admins_use(shell, copy)
+    else:
+        shell.cluster.act_as("anna")
+        succeed(shell, f"backup restore files_data -y --retained {copy.id}")
+
+
+def test_replaced_files_of_a_host_directory_stay_restricted(shell: Shell) -> None:
+    deploy(shell, FILES % ("", "", HOST_DIRECTORY))
+    back_up(shell)
+    succeed(shell, "backup restore files_data -y")
+    assert get_retained(shell).restriction == ADMIN_ONLY
+
+
+def test_copy_that_only_a_node_reports_is_for_admins(shell: Shell) -> None:
+    deploy(shell, PLAIN)
+    volume = get_volume(shell, "files_data")
+    store = retention.Store(volume.locations[0].node_id, "docker", ())
+    listed = retention.apply_listing(volume, store, [RetainedFiles(id="c", size_bytes=1)], 0)
+    shell.cluster.put(volume, retained_copies=listed.retained_copies)
+    check_only_admins_use(shell, get_retained(shell))

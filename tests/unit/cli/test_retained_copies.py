@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
+from skep.domain.principal import ADMIN_ONLY
 from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RetainedCopy
 from skep.domain.rows.nodes import Node
@@ -108,7 +109,7 @@ def test_records_follow_the_disk(shell: Shell) -> None:
         assert apply(missing, 2, known=None) == volume
         assert not apply(missing, 1 + RETENTION_NS).retained_copies
     found = apply(volume, 0, known=None, unknown=7).retained_copies[1]
-    assert found == replace(known, id="unknown", size_bytes=7)
+    assert found == replace(known, id="unknown", size_bytes=7, restriction=ADMIN_ONLY)
 
 
 def test_pruned_old_copy_is_no_longer_listed(shell: Shell) -> None:

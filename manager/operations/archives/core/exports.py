@@ -35,7 +35,7 @@ from skep.manager.operations.core.step import NewId, Step, create
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
 from skep.manager.workloads.authorization.core.ownership import denied
-from skep.manager.workloads.authorization.core.permissions import limited_user
+from skep.manager.workloads.authorization.core.permissions import check_retained, limited_user
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import (
     find_retained,
@@ -183,6 +183,8 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
     user = limited_user(tx, act_for(Transaction(tx, tx.now_ns), step.operation.author))
     if user is not None and copy is not None:
         sources.check_copy(tx, user, copy)
+    if user is not None and source.retained is not None:
+        check_retained(user, source.volume, source.retained)
     if user is not None and _is_unknown(source):
         raise denied(f"only admins can export an unknown copy of volume {source.volume.name}")
     export = replace(get_export(step.state), is_dump=source.is_dump)

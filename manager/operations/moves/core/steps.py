@@ -28,6 +28,7 @@ from skep.manager.operations.moves.core import planning
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
 from skep.manager.orchestration.volumes.copies import with_handover
+from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import set_expiry, with_retained
@@ -106,6 +107,7 @@ def record_replaced(step: Step[VolumeMove], name: str, size_bytes: int) -> None:
         retained_at_ns=tx.now_ns,
         size_bytes=size_bytes,
         is_partial=old_copy is not None and old_copy.is_partial,
+        restriction=restriction_of_files(tx, volume, move.target_id),
     )
     tx.update(with_retained(volume, set_expiry(copy, tx.now_ns, expires=True)))
 

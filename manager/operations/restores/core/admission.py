@@ -104,6 +104,7 @@ def start_on(step: Step[Restore], node_id: NodeId, wait: OperationWait | None) -
             held_id = node_id if restore.target is RestoreTarget.LOST else None
             holds.hold_volume(step.tx, part.volume_id, step.id, node_id=held_id)
     check_runs(step)
+    restrictions.restrict_previous(step, node_id)
     for part in restore.parts:
         restrictions.restrict_target(step, part)
     step.enter(OperationPhase.STAGING)

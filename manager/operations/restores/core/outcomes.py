@@ -117,7 +117,9 @@ def activate(step: Step[Restore]) -> None:
         )
         # The swap has set this node's old copy aside.
         copies = (
-            copy if copy.id or copy.node_id != restore.node_id else replace(copy, id=step.id)
+            copy
+            if copy.id or copy.node_id != restore.node_id
+            else replace(copy, id=step.id, restriction=part.previous_restriction)
             for copy in copies
         )
         volume = replace(

@@ -70,9 +70,7 @@ def launch(step: Step[Restore], node: str) -> Operation:
     active = [(row, state) for row, state in list_states(tx, Restore) if row.id != step.id]
     if user is not None:
         for part in step.state.parts:
-            permissions.check_volume(tx, user, get_volume(tx, part))
-            if (backup := tx.get(Backup, part.backup_id)) is not None:
-                permissions.check_data(user, backup.restriction, part.source)
+            _check_data(tx, user, part)
             _check_service(tx, user, part)
         _check_limits(step, user, sum(row.author == author for row, _ in active))
     for part in () if step.state.no_retain else step.state.parts:
@@ -120,6 +118,16 @@ def _check_limits(step: Step[Restore], user: User, active_count: int) -> None:
         )
     if step.state.target is RestoreTarget.EXISTING and not step.state.no_retain:
         check_retained_quota(step.tx, user)
+
+
+def _check_data(view: View, user: User, part: RestorePart) -> None:
+    """Raise CallError unless a user may access both the volume and the source of a part."""
+    volume = get_volume(view, part)
+    permissions.check_volume(view, user, volume)
+    if (backup := view.get(Backup, part.backup_id)) is not None:
+        permissions.check_data(user, backup.restriction, part.source)
+    if part.retained is not None:
+        permissions.check_retained(user, volume, part.retained)
 
 
 def _check_service(view: View, user: User, part: RestorePart) -> None:

@@ -1,8 +1,10 @@
-"""Passes the restriction of a backup on to the volume that it is restored into."""
+"""Passes the restriction of a backup on to the volume that it is restored into, and that of the
+previous files on to their retained copy.
+"""
 
 from __future__ import annotations
 
-from skep.domain.base import replace
+from skep.domain.base import NodeId, replace
 from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
@@ -44,6 +46,16 @@ def check_readers(view: View, restore: Restore, part: RestorePart) -> None:
             f"only {restriction.audience} may read {part.source}, but service {service.name} would "
             f"receive its data, and {problem}"
         )
+
+
+def restrict_previous(step: Step[Restore], node_id: NodeId) -> None:
+    """Record the restriction of the files that a restore will set aside on a node."""
+
+    def restrict(part: RestorePart) -> RestorePart:
+        restriction = data.restriction_of_files(step.tx, get_volume(step.tx, part), node_id)
+        return replace(part, previous_restriction=restriction)
+
+    step.update(parts=tuple(map(restrict, step.state.parts)))
 
 
 def restrict_target(step: Step[Restore], part: RestorePart) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RetainedFiles
 from skep.domain.messages.restores import RestoreBackupRequest
+from skep.domain.principal import merge_restrictions
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
@@ -15,6 +16,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.resources.core import retained
 from skep.manager.workloads.resources.core.find import find
 
@@ -95,6 +97,14 @@ def record(step: Step[Restore], part: RestorePart, files: RetainedFiles | None) 
     earlier = next((copy for copy in volume.retained_copies if copy.id == step.id), None)
     volume = retained.without_retained(volume, step.id)
     if files is not None:
+        restriction = part.previous_restriction
+        if restore.is_activated and not is_committed:
+            # These are the restored files, unless the node has not confirmed the revert.
+            restriction = merge_restrictions(
+                restriction_of_volume(tx, volume),
+                None if part.retained is None else part.retained.restriction,
+                restriction if files.size_bytes is None else None,
+            )
         copy = RetainedCopy(
             id=step.id,
             node_id=restore.node_id,
@@ -102,6 +112,7 @@ def record(step: Step[Restore], part: RestorePart, files: RetainedFiles | None) 
             retained_at_ns=tx.now_ns,
             size_bytes=files.size_bytes,
             is_partial=(is_committed and part.was_partial) or bool(earlier and earlier.is_partial),
+            restriction=restriction,
         )
         # Otherwise, nothing has shown that the volume's new data is usable, or that these files
         # were an earlier version of it. Without a size, the node has not confirmed the outcome.

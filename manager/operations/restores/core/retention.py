@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import RetainedFiles, why_cannot_back_up
+from skep.domain.principal import ADMIN_ONLY
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, CopyState, RetainedCopy
 from skep.domain.rows.nodes import Node
@@ -95,7 +96,8 @@ def apply_listing(
 ) -> Volume:
     """Return a volume whose records match what a node has found in a store.
 
-    A copy that has no record, as after the cluster's state was restored, never expires.
+    A copy that has no record, as after the cluster's state was restored, never expires. Its origin
+    is unknown, so it is only for admins.
     """
     sizes = {files.id: files.size_bytes for files in listing}
     inspected = {(copy.node_id, copy.id) for copy in store.copies}
@@ -118,5 +120,5 @@ def apply_listing(
     for copy_id, size_bytes in sizes.items():
         if size_bytes and copy_id not in known and len(copies) < RETAINED_COPIES_LIMIT:
             found = RetainedCopy(node_id=store.node_id, engine=store.engine, retained_at_ns=now_ns)
-            copies.append(replace(found, id=copy_id, size_bytes=size_bytes))
+            copies.append(replace(found, id=copy_id, size_bytes=size_bytes, restriction=ADMIN_ONLY))
     return replace(volume, retained_copies=tuple(copies))

@@ -1,13 +1,14 @@
 """Derives the restriction that a copy of data takes over from its source.
 
-The source may be changed or removed later, so the result is stored with the copy: in a backup, and
-in any volume that the backup is restored into.
+The source may be changed or removed later, so the result is stored with the copy: in a backup, in
+any volume that the backup is restored into, and in a retained copy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from skep.domain.base import NodeId
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.principal import ADMIN_ONLY, DataRestriction, merge_restrictions
@@ -26,6 +27,20 @@ def restriction_of_volume(view: View, volume: Volume) -> DataRestriction | None:
     """Return what keeps a deployer of a volume's stack from mounting it."""
     backing = find_unsafe_mount(as_mount(volume)) or Owners(view).find_admin_backing(volume.name)
     return ADMIN_ONLY if backing else volume.restriction
+
+
+def restriction_of_files(view: View, volume: Volume, node_id: NodeId) -> DataRestriction | None:
+    """Return the restriction of whatever a node has under a volume's name.
+
+    The files are only for admins unless the record shows that they are, or were, the volume's.
+    """
+    own_ids = {lost.copy_id for lost in volume.lost}.union(volume.abandoned_copy_ids) - {""}
+    if ids := {copy.id for copy in volume.unknown_copies if copy.node_id == node_id}:
+        is_own = ids <= own_ids
+    else:
+        is_used = volume.is_located_on(node_id) or not volume.is_per_node
+        is_own = is_used or volume.old_copy_on(node_id) is not None
+    return restriction_of_volume(view, volume) if is_own else ADMIN_ONLY
 
 
 def restriction_of_services(

@@ -16,6 +16,7 @@ from skep.domain.identity import Caller
 from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.principal import DataRestriction
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.objects import (
     IdempotencyRecord,
     Object,
@@ -30,6 +31,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError
+from skep.explain.text import short_id
 from skep.manager.database.store.core.authors import UNKNOWN_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -83,6 +85,8 @@ def check_writes(tx: Transaction, user: User) -> None:
             continue
         for row in filter(None, (before, after)):
             check_row(user, row, owners)
+        if isinstance(before, Volume):
+            check_deleted_copies(user, before, after if isinstance(after, Volume) else None)
         if after is None:
             continue
         # A run uses only what its service already uses; see `oneoffs`.
@@ -226,6 +230,24 @@ def check_data(user: User, restriction: DataRestriction | None, subject: str) ->
             f"only {restriction.audience} may use {subject}, because its data comes from a volume "
             f"or service that {describe_user(user)} could not have deployed"
         )
+
+
+def check_retained(user: User, volume: Volume, copy: RetainedCopy) -> None:
+    """Raise CallError unless the user may export, restore and delete a retained copy."""
+    if copy.restriction is not None and not copy.restriction.allows(user.covers):
+        raise denied(
+            f"only {copy.restriction.audience} may export, restore or delete the retained copy "
+            f"{short_id(copy.id)} of volume {volume.name!r}, because its files are restricted or "
+            "may not be the volume's"
+        )
+
+
+def check_deleted_copies(user: User, before: Volume, after: Volume | None) -> None:
+    """Apply `check_retained` to the copies that a change deletes. None removes the volume."""
+    kept = {copy.id for copy in after.retained_copies if not copy.is_deleting} if after else ()
+    for copy in before.retained_copies:
+        if copy.is_available and copy.id not in kept:
+            check_retained(user, before, copy)
 
 
 def is_admin_service(view: View, service: Service) -> bool:

@@ -82,7 +82,8 @@ def check_retained_quota(view: View, user: User) -> None:
     """Raise CallError if the data that restores have set aside in a user's stacks is over quota."""
     volumes = (row for row in view.all(Volume) if row.retained_copies and user.covers(row.stack))
     copies = (copy for row in volumes for copy in row.retained_copies if copy.id)
-    size_bytes = sum(copy.size_bytes or 0 for copy in copies if copy.is_available)
+    own = (copy for copy in copies if not copy.restriction or copy.restriction.allows(user.covers))
+    size_bytes = sum(copy.size_bytes or 0 for copy in own if copy.is_available)
     if size_bytes > user.quota.disk_bytes:
         raise CallError(
             Code.PERMISSION_DENIED,

@@ -87,7 +87,7 @@ def resume_with_claim(*rows: Object, **held: object) -> tuple[Transaction, str]:
     """Resume by force while n2 claims a live task, and return the state and the effects."""
     state = replace(STATE, tasks=(replace(HELD, is_live=True, **held),))
     tx = Transaction(save(node(), node("n2", newer_state=state), *rows).tables, 1)
-    return tx, "\n".join(resume_cluster(tx, replace(RESUME, force=True), str).problems)
+    return tx, str(resume_cluster(tx, replace(RESUME, force=True), str).problems)
 
 
 @pytest.mark.parametrize("slot", [1, 9])
