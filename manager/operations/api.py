@@ -122,9 +122,8 @@ def _is_visible(operation: Operation, user: User | None) -> bool:
 
 
 def _hide_restricted_output(operation: Operation, user: User | None) -> Operation:
-    """Remove what a restore's commands have printed, if the user may not read its data."""
-    restore = operation.restore
-    restriction = None if restore is None else restore.restriction
-    if user is None or restore is None or restriction is None or restriction.allows(user.covers):
+    """Remove what an operation's commands have printed, if the user may not read its data."""
+    restriction, restore = operation.restriction, operation.restore
+    if user is None or restriction is None or restriction.allows(user.covers):
         return operation
-    return drop_task_text(replace(operation, restore=replace(restore, output="")))
+    return drop_task_text(replace(operation, restore=restore and replace(restore, output="")))

@@ -77,7 +77,8 @@ def _redact(series: BackupSeries, user: User | None) -> BackupSeries:
     if user is None:
         return series
     can_see = user.role is UserRole.DEPLOYER and series.volume and user.covers(series.service_stack)
-    return series if can_see else replace(series, error_detail="")
+    is_allowed = series.error_restriction is None or series.error_restriction.allows(user.covers)
+    return series if can_see and is_allowed else replace(series, error_detail="")
 
 
 def run_backup(

@@ -7,6 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.principal import merge_restrictions
 from skep.domain.rows.backups import (
     Backup,
     BackupKind,
@@ -17,7 +18,7 @@ from skep.domain.rows.backups import (
     SavedMount,
 )
 from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
-from skep.domain.tasktext import error_text, join_text
+from skep.domain.tasktext import TaskText, error_text, join_text
 from skep.errors import CallError
 from skep.manager.operations.backups.capture import VolumeCapture
 from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
@@ -76,7 +77,8 @@ class BackupAttempt:
 
     async def undo(self) -> None:
         """Restart the services and run the `after` commands of an earlier job."""
-        failure = await self._volume.release()
+        self._failures += filter(None, [await self._volume.release()])
+        failure = self._merge_failures()
         await self._job.commit(lambda step: steps.finish_undo(step, failure))
 
     async def run(self) -> None:
@@ -106,12 +108,26 @@ class BackupAttempt:
                 partial(catalog.add_garbage, series_id=series_id, location=self._written_to)
             )
         await self._check_earlier()
-        messages = dict.fromkeys(failure.message for failure in self._failures)
-        details = dict.fromkeys(failure.detail for failure in self._failures if failure.detail)
-        failure = (
-            BackupFailed(join_text("; ", messages), join_text("; ", details)) if messages else None
-        )
+        failure = self._merge_failures()
         await job.commit(lambda step: steps.finish(step, failure))
+
+    def _merge_failures(self) -> BackupFailed | None:
+        """Return one error for all failed steps. If it is restricted, only its detail quotes."""
+        view, failures = self._context.view, self._failures
+        if not failures:
+            return None
+        series = view.get(BackupSeries, self._series_id)
+        copy = find_copy(view, series) if series and series.volume else None
+        restriction = merge_restrictions(
+            self._restrictions.combined,
+            None if copy is None else restrictions.of_copy(view, copy).combined,
+            *(failure.restriction for failure in failures),
+        )
+        message = join_text("; ", dict.fromkeys(failure.message for failure in failures))
+        details = list(dict.fromkeys(failure.detail for failure in failures if failure.detail))
+        if restriction is not None and isinstance(message, TaskText):
+            message, details = str(message), [message, *details]
+        return BackupFailed(message, join_text("; ", details), restriction)
 
     async def _capture(self) -> Captured | None:
         captured = None
@@ -295,7 +311,7 @@ class BackupAttempt:
                     self._damaged += await find_damage(context, series.id, location, read_data=True)
                 except BackupFailed as error:
                     message = "earlier backups could not be checked: " + error.message
-                    self._failures.append(BackupFailed(message, error.detail))
+                    self._failures.append(BackupFailed(message, error.detail, error.restriction))
             await context.commit(lambda tx: runs.record_check(tx, series.id))
         if self._damaged:
             message = f"{self._damaged} of the earlier backups can no longer be read"

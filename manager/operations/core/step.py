@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from skep.domain.base import NodeId, Struct, replace
+from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.operations import Operation, OperationClaim, OperationPhase, OperationWait
@@ -93,6 +94,10 @@ class Step(Generic[S]):
         operation = self.operation
         if (changed := replace(operation, **changes)) != operation:
             self.tx.update(changed)
+
+    def restrict(self, *restrictions: DataRestriction | None) -> None:
+        """Add to `Operation.restriction`."""
+        self.write(restriction=merge_restrictions(self.operation.restriction, *restrictions))
 
     def enter(self, phase: OperationPhase) -> None:
         """Start a phase, or start the current one again."""

@@ -22,6 +22,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.access import repository_for_worker
+from skep.manager.operations.backups.core.restrictions import of_failure
 from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
@@ -78,10 +79,12 @@ async def run_current_job(
             await _stage(execs, restore, stage, principal, upload)
         result = await run_job(execs, node_id, job, principal)
     except CallError as error:
+        failure = error.failure if isinstance(error, JobFailed) else None
         return JobResult(
             error=error_text(error) or "the job failed",
             is_interrupted=error.code in (Code.UNAVAILABLE, Code.UNKNOWN),
-            is_corrupt=isinstance(error, JobFailed) and error.failure is Failure.DAMAGED,
+            is_corrupt=failure is Failure.DAMAGED,
+            restriction=of_failure(failure),
         )
     return JobResult(retained=next(iter(result.retained), None))
 

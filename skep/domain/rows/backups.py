@@ -240,6 +240,8 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """Why the latest run failed. It never contains task output or credentials."""
     error_detail: Text = ""
     """The output of the failed command. Only admins and the stack's deployers receive it."""
+    error_restriction: DataRestriction | None = None
+    """Limits who receives `error_detail`, which can quote restricted data or a destination."""
     checked_at_ns: int = 0
     """When all backups were last read."""
     corrupt_at_ns: int = 0

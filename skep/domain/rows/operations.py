@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.moves import Evacuation, VolumeMove
 from skep.domain.rows.objects import Object
@@ -185,6 +186,8 @@ class Operation(Object, frozen=True, kw_only=True):
     """Why it failed or was canceled. It may quote a command's output."""
     warning: Text = ""
     """What a user should know about its outcome."""
+    restriction: DataRestriction | None = None
+    """Limits who may read its task text, which can quote restricted data or a destination."""
     # The state of each kind. Exactly one is set; see `OperationKind.state_field`.
     move: VolumeMove | None = None
     evacuation: Evacuation | None = None

@@ -116,8 +116,6 @@ class Restore(Struct, frozen=True, kw_only=True):
     """Names of the services that are stopped or waiting because of the restore."""
     output: Text = ""
     """The end of the check's output."""
-    restriction: DataRestriction | None = None
-    """That of the backups. It also applies to the output of the check and of the load command."""
     unconfirmed: tuple[str, ...] = ()
     """The volume's services that were stopped, and have not been healthy with the restored data.
 

@@ -15,12 +15,17 @@ from skep.domain.rows.backups import Backup, BackupKind
 from skep.domain.rows.copies import CopyState, RecordedCopy, RetainedCopy
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
+from skep.domain.tasktext import quote
 from skep.manager.operations.backups.adapters import backend as adapter
+from skep.manager.operations.backups.adapters.backend import ResticBackend
 from skep.manager.operations.backups.core.restrictions import of_report
+from skep.manager.operations.backups.core.runs import BackupFailed
+from skep.manager.operations.backups.jobs import JobFailed
 from skep.manager.operations.moves import transfers
 from skep.manager.operations.restores import jobs
 from skep.manager.operations.restores.core import retention
 from skep.manager.operations.restores.core.steps import JobResult
+from skep.restic.errors import Failure
 from tests.support.fake_backups import FakeBackend
 from tests.support.inprocess.shell import Shell
 from tests.unit.cli.test_backup_restore import Nodes, fail, get_volume, succeed
@@ -268,3 +273,45 @@ def test_copy_that_only_a_node_reports_is_for_admins(shell: Shell) -> None:
     listed = retention.apply_listing(volume, store, [RetainedFiles(id="c", size_bytes=1)], 0)
     shell.cluster.put(volume, retained_copies=listed.retained_copies)
     check_only_admins_use(shell, get_retained(shell))
+
+
+def list_readers_of_errors(shell: Shell) -> list[str]:
+    """Return the users who find the canary in the status of backups or in any operation."""
+    readers = []
+    ids = [row.id for row in shell.cluster.all(Operation) if row.stack == "files"]
+    for user in ("olga", "anna"):
+        shell.cluster.act_as(user)
+        output = "".join(succeed(shell, f"operation inspect {id_}") for id_ in ids)
+        shell.skep("backup status --format json")
+        readers += [user] * ("canary" in output + shell.out + shell.err)
+    return readers
+
+
+@pytest.mark.parametrize("action", ["run", "restore -y"])
+@pytest.mark.parametrize(
+    ("text", "error", "readers"),
+    [
+        (PLAIN, JobFailed("failed", quote("canary")), ["olga", "anna"]),
+        (PLAIN, JobFailed("failed", quote("canary"), Failure.INCOMPLETE), ["olga", "anna"]),
+        (PLAIN, JobFailed("failed", quote("http://canary"), Failure.UNREACHABLE), ["olga"]),
+        (PRIVILEGED, JobFailed("failed", quote("canary")), ["olga"]),
+        (PRIVILEGED, JobFailed("cannot read " + quote("canary")), ["olga"]),
+    ],
+    ids=["dump", "file", "destination", "restricted dump", "restricted file"],
+)
+def test_errors_quote_neither_destinations_nor_restricted_data_to_deployers(
+    shell: Shell, action: str, text: str, error: JobFailed, readers: list[str]
+) -> None:
+    deploy(shell, text)
+    location = back_up(shell).repository
+    with (
+        pytest.raises(BackupFailed) as raised,
+        ResticBackend(mock.Mock())._translate_errors(location),
+    ):
+        raise error
+    with (
+        mock.patch.object(FakeBackend, "save_volume", side_effect=raised.value),
+        mock.patch.object(jobs, "run_job", side_effect=[error, BackupResult()]),
+    ):
+        fail(shell, f"backup {action} files_data")
+    assert list_readers_of_errors(shell) == readers

@@ -27,13 +27,14 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core import queue, sources, steps
+from skep.manager.operations.backups.core import queue, restrictions, sources, steps
 from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.sources import NotReady
 from skep.manager.operations.core.step import NewId, Step, create
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.authorization.core.ownership import denied
 from skep.manager.workloads.authorization.core.permissions import check_retained, limited_user
 from skep.manager.workloads.resources.core.find import find
@@ -187,6 +188,12 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
         check_retained(user, source.volume, source.retained)
     if user is not None and _is_unknown(source):
         raise denied(f"only admins can export an unknown copy of volume {source.volume.name}")
+    step.restrict(
+        restriction_of_files(tx, source.volume, source.node.id)
+        if source.retained is None
+        else source.retained.restriction,
+        None if copy is None else restrictions.of_copy(tx, copy).combined,
+    )
     export = replace(get_export(step.state), is_dump=source.is_dump)
     service = "" if copy is None else copy.service.name
     step.update(export=export, service=service, node_id=source.node.id)

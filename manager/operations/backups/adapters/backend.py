@@ -150,7 +150,7 @@ class ResticBackend:
             )
         is_damage = failure in (Failure.DAMAGED, Failure.MISSING, Failure.WRONG_PASSWORD)
         return (RepositoryDamaged if is_damage else BackupFailed)(
-            error.summary, edit_text(error.output, printable)
+            error.summary, edit_text(error.output, printable), restrictions.of_failure(failure)
         )
 
 

@@ -13,6 +13,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import sources
 from skep.manager.operations.backups.core.coverage import VolumeCopy
 from skep.manager.workloads.authorization.core import data
+from skep.restic.errors import Failure
 
 
 class SourceRestrictions(NamedTuple):
@@ -23,6 +24,11 @@ class SourceRestrictions(NamedTuple):
     of_services: DataRestriction | None = None
     is_admin_volume: bool = False
     """Whether a node has reported that only admins may mount the volume."""
+
+    @property
+    def combined(self) -> DataRestriction | None:
+        """The restriction of data from all of the sources."""
+        return merge_restrictions(self.of_volume, self.of_services)
 
     def merge(self, other: SourceRestrictions) -> SourceRestrictions:
         """Return the restrictions of a backup that has the data of both."""
@@ -61,6 +67,11 @@ def of_report(*, is_admin_volume: bool, is_admin_task: bool) -> SourceRestrictio
     )
 
 
+def of_failure(failure: Failure | None) -> DataRestriction | None:
+    """Return who may read restic's output. Unless it is about files, it names the destination."""
+    return None if failure in (None, Failure.INCOMPLETE) else ADMIN_ONLY
+
+
 def of_backup(backup: Backup, volume_id: str) -> SourceRestrictions:
     """Return the restrictions of an earlier backup, for a backup of `volume_id` that reuses it."""
     if backup.home_volume_id == volume_id:
@@ -74,7 +85,7 @@ def apply(tx: Transaction, backup: Backup, restrictions: SourceRestrictions) -> 
     if restrictions.is_admin_volume and volume is not None and volume.restriction != ADMIN_ONLY:
         # Otherwise, deployers could mount it once it is recovered on a node without that backing.
         tx.update(replace(volume, restriction=ADMIN_ONLY))
-    restriction = merge_restrictions(restrictions.of_volume, restrictions.of_services)
+    restriction = restrictions.combined
     # An admin-only backing does not come back with the data, and may be all that has kept a
     # deployer's service from reading it.
     recorded = None if volume is None or volume.restriction == ADMIN_ONLY else volume.restriction

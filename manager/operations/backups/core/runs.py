@@ -6,6 +6,7 @@ import itertools
 import re
 
 from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.backups import (
     CLUSTER_REPOSITORY,
     CLUSTER_SERIES,
@@ -36,12 +37,18 @@ ERROR_LIMIT = 1000
 
 
 class BackupFailed(Exception):
-    """A step of a backup failed. `detail` is the output of a command, or a server's response."""
+    """A step of a backup failed.
 
-    def __init__(self, message: Text, detail: Text = "") -> None:
+    `detail` is the output of a command, or a server's response. `restriction` limits its readers.
+    """
+
+    def __init__(
+        self, message: Text, detail: Text = "", restriction: DataRestriction | None = None
+    ) -> None:
         super().__init__(message)
         self.message = message
         self.detail = detail
+        self.restriction = restriction
 
 
 class RepositoryDamaged(BackupFailed):
@@ -194,6 +201,7 @@ def record_outcome(tx: Transaction, run: BackupRun, failure: BackupFailed | None
         failures=series.failures + 1 if failure and due_at_ns else 0,
         error=failure.message[:ERROR_LIMIT] if failure else "",
         error_detail=failure.detail[-ERROR_LIMIT:] if failure else "",
+        error_restriction=failure.restriction if failure else None,
     )
     tx.update(finished)
 

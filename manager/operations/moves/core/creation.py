@@ -15,6 +15,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, create, list_states
 from skep.manager.operations.moves.core import planning, steps
+from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.resources.core.find import find
 
 # Maximum number of rejected targets that an error explains.
@@ -59,6 +60,7 @@ def start_move(tx: Transaction, move: VolumeMove, new_id: NewId, parent_id: str 
         move=move,
     )
     step = create(tx, operation, new_id)
+    step.restrict(*(restriction_of_volume(tx, row) for row in planning.list_volumes(tx, move)))
     step.claim(steps.list_claims(tx, move))
     return step.operation
 

@@ -60,9 +60,11 @@ def restrict_previous(step: Step[Restore], node_id: NodeId) -> None:
 
 def restrict_target(step: Step[Restore], part: RestorePart) -> None:
     """Restrict a part's volume, and the restore's output, before they receive any data."""
-    if (backup := step.tx.get(Backup, part.backup_id)) is not None:
-        step.update(restriction=merge_restrictions(step.state.restriction, backup.restriction))
     volume = get_volume(step.tx, part)
+    source = step.tx.get(Backup, part.backup_id) or part.retained
+    step.restrict(
+        data.restriction_of_volume(step.tx, volume), source.restriction if source else None
+    )
     restriction = merge_restrictions(volume.restriction, _find_inherited(step.tx, part))
     if restriction is None or restriction == volume.restriction:
         return

@@ -14,6 +14,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.fairness import ConcurrencyLimiter
 from skep.domain.identity import Role
 from skep.domain.messages.backups import RetainedFiles
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
@@ -83,6 +84,8 @@ class JobResult(NamedTuple):
     must_discard: bool = False
     """Whether nothing was staged, because the previous files must be deleted first."""
     retained: RetainedFiles | None = None
+    restriction: DataRestriction | None = None
+    """Limits who may read what `error` quotes."""
 
 
 def advance(step: Step[Restore]) -> None:
@@ -129,6 +132,7 @@ def start_load(step: Step[Restore]) -> bool:
 def record_result(step: Step[Restore], result: JobResult) -> None:
     """Store the result of the current job."""
     restore = step.state
+    step.restrict(result.restriction)
     step.update(output=(restore.output + result.output)[-TEXT_LIMIT:])
     if result.is_corrupt:
         mark_damaged(step.tx, restore.parts[restore.part_index].backup_id)

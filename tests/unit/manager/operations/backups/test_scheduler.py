@@ -90,7 +90,7 @@ def database(
     labels = {STACK_LABEL: stack} | {
         BACKUP_LABEL + key: f"{key} {name}" for key in ("before", "after")
     }
-    run = RunSpec(command=("serve",), mounts=(mount,))
+    run = RunSpec(command=("serve",), mounts=(mount,), user="nobody")
     spec = ServiceSpec(name=name, labels=pairs(labels), task=TaskSpec(run=run), backup=backup)
     row = service(name, name, spec=spec)
     revision = Revision(

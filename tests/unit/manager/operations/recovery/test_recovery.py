@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import ClusterId, NodeId, VolumeId, replace
 from skep.domain.messages.backups import Repository
+from skep.domain.principal import ADMIN_ONLY, CLUSTER_PRINCIPAL
 from skep.domain.rows.backups import (
     SETTINGS_ID,
     Backup,
@@ -22,7 +23,7 @@ from skep.domain.rows.backups import (
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.images import Image, ImageCopy
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Revision, Service, Volume, VolumeLocation, revision_id
 from skep.domain.rows.operations import (
     Operation,
     OperationKind,
@@ -55,6 +56,7 @@ from skep.manager.operations.recovery.core.database import (
 )
 from skep.manager.orchestration.pause import inherit_labels, is_cluster_paused
 from skep.manager.workloads.resources.core.find import find
+from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node, service, service_spec
 
 S3 = BackupDestination(id="s3", endpoint=BackupEndpoint(url="s3:https://old/bucket"))
@@ -120,6 +122,25 @@ def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
     assert f"to skip it, run 'skep operation cancel {child.id}'" in describe(tx)
     with pytest.raises(CallError, match="still being restored"):
         resume_cluster(tx, RESUME, IDS.__next__)
+
+
+def test_a_backup_keeps_its_restriction_and_passes_it_to_the_recovered_volume() -> None:
+    tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, replace(BACKUP, restriction=ADMIN_ONLY))
+    assert find(tx, Backup, BACKUP.id).restriction == ADMIN_ONLY
+    tx.create(
+        Revision(
+            id=revision_id(WEB.id, 1),
+            service_id=WEB.id,
+            number=1,
+            spec=WEB.spec,
+            principal=CLUSTER_PRINCIPAL,
+        )
+    )
+    for name in ("n1", "n2"):
+        row = node(name)
+        tx.create(replace(row, description=replace(row.description, attributes=NODE_ATTRIBUTES)))
+    advance(tx)
+    assert find(tx, Volume, "data").restriction == ADMIN_ONLY
 
 
 def test_a_backup_on_the_old_nodes_is_reported_as_missing() -> None:
