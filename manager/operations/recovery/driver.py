@@ -8,6 +8,7 @@ from functools import partial
 from skep.domain.base import NodeId
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
 from skep.domain.rows.recovery import Recovery
 from skep.domain.tasktext import Text, error_text, reveal
 from skep.errors import CallError, Code
@@ -55,7 +56,7 @@ async def _restore_image(job: Job[Recovery]) -> None:
 
 async def _copy_image(execs: ExecProxy, recovery: Recovery, image: Image, attempt: int) -> NodeId:
     view, name = execs.store.tables, archive_name(image)
-    nodes = rank_nodes(image.name, view.all(Image), view.all(Node))
+    nodes = rank_nodes(image.name, view.all(Image), view.all(Node), view.all(Service))
     if not nodes:
         raise failed_precondition("no ready node has a Docker engine")
     restic = Restic(repository_for_manager(view, recovery.repository))

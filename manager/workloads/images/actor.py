@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from functools import partial
 
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Revision
+from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import StackRevision
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.reconciler.loop import Reconciler
@@ -77,10 +77,14 @@ class ImageReplicator(Reconciler):
                 tx.remove(Image, image.id)
                 named.remove(image)
         nodes: dict[NodeId, Node] = {node.id: node for node in tx.all(Node)}
-        candidates = rank_nodes(name, all_images, nodes.values())
+
+        def list_candidates() -> Iterator[Node]:
+            # Ranking reads all services, and most passes need no node.
+            yield from rank_nodes(name, all_images, nodes.values(), tx.all(Service))
+
         # An image without copies is waiting to be restored, and there is nothing to replicate yet.
         for image in (image for image in named if image.copies):
-            updated = place_replicas(image, candidates, nodes, tx.now_ns)
+            updated = place_replicas(image, list_candidates(), nodes, tx.now_ns)
             if updated is not image:
                 tx.update(updated)
 

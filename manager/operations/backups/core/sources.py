@@ -42,6 +42,7 @@ from skep.manager.workloads.authorization.core.permissions import (
     check_volume,
 )
 from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
 
 class NotReady(BackupFailed):
@@ -225,7 +226,8 @@ def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> N
     node_id = copy.node_id or (running.node_id if running else None)
     if (node := view.get(Node, node_id or "")) is not None:
         return node
-    for node in view.all(Node):
+    users = VolumeUsers(view)
+    for node in sorted(view.all(Node), key=lambda n: not users.may_run_on(copy.volume.name, n)):
         is_usable = can_use(node.description.attributes, copy.volume.driver)
         if is_usable and node.is_responsive and not why_cannot_back_up(node):
             return node

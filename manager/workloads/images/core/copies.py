@@ -11,8 +11,10 @@ import re
 from collections.abc import Container, Iterable, Mapping
 
 from skep.domain.base import SECOND_NS, NodeId, lookup, replace
-from skep.domain.rows.images import PORT_ATTRIBUTE, Image, ImageCopy
+from skep.domain.options.constraints import are_met
+from skep.domain.rows.images import PORT_ATTRIBUTE, Image, ImageCopy, builtin_images
 from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Service
 
 Nodes = Mapping[NodeId, Node]
 
@@ -44,11 +46,14 @@ def can_store_images(node: Node | None) -> bool:
     )
 
 
-def rank_nodes(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> list[Node]:
+def rank_nodes(
+    name: str, images: Iterable[Image], nodes: Iterable[Node], services: Iterable[Service] = ()
+) -> list[Node]:
     """Return the nodes that can store an image with this name, best first.
 
-    Nodes that have its latest version come first, then nodes with the most image data from related
-    stacks. A stable hash breaks ties.
+    Nodes that meet the constraints of the `services` that use it come first, because a node can
+    read what it stores. Next are nodes that have its latest version, then nodes with the most image
+    data from related stacks. A stable hash breaks ties.
     """
     family, bytes_on, latest_push = _family(name), dict[NodeId, int](), dict[NodeId, int]()
     for image in images:
@@ -63,9 +68,17 @@ def rank_nodes(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> lis
                         latest_push.get(copy.node_id, 0), image.pushed_at_ns
                     )
 
-    def rank(node: Node) -> tuple[int, int, bytes]:
+    placements = {
+        constraints
+        for service in services
+        if (constraints := service.spec.task.placement.constraints)
+        and any(image.repository == name for image in builtin_images(service.spec))
+    }
+
+    def rank(node: Node) -> tuple[bool, int, int, bytes]:
+        is_excluded = not any(are_met(constraints, node) for constraints in placements)
         tie_breaker = hashlib.sha256(f"{family}/{node.id}".encode()).digest()
-        return -latest_push.get(node.id, 0), -bytes_on.get(node.id, 0), tie_breaker
+        return is_excluded, -latest_push.get(node.id, 0), -bytes_on.get(node.id, 0), tie_breaker
 
     return sorted((node for node in nodes if can_store_images(node)), key=rank)
 
@@ -80,7 +93,7 @@ def place_replicas(image: Image, candidates: Iterable[Node], nodes: Nodes, now_n
         copy for copy in copies if not copy.problem and _is_durable(nodes[copy.node_id], now_ns)
     ]
     holders = {copy.node_id for copy in copies}
-    for node in candidates:
+    for node in candidates if len(durable) < REPLICA_COUNT else ():
         if len(durable) >= REPLICA_COUNT:
             break
         if node.id not in holders:

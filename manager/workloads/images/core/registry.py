@@ -88,7 +88,7 @@ def may_use(user: User | None, image: Image) -> bool:
 
 def push_candidates(view: View, request: PushRequest) -> list[Node]:
     """Return the nodes that can receive a push, best first, or raise CallError if none can."""
-    ranked = rank_nodes(request.name, view.all(Image), view.all(Node))
+    ranked = rank_nodes(request.name, view.all(Image), view.all(Node), view.all(Service))
     if with_space := [node for node in ranked if node.id not in request.full]:
         return sorted(with_space, key=lambda node: node.id != request.node)
     if ranked:

@@ -23,6 +23,7 @@ from skep.manager.orchestration.volumes import restores
 from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import is_lost_entirely
+from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 from skep.manager.workloads.resources.core.volumes import describe_usage, find_volume_user, uses
 
 
@@ -150,10 +151,12 @@ def choose_node(
     view: View, volume: Volume, request: VolumeRequest, is_connected: Callable[[NodeId], bool]
 ) -> Node:
     """Return the best of `candidate_nodes`, or raise its errors."""
+    users = VolumeUsers(view)
 
-    def rank(node: Node) -> tuple[bool, bool, bool]:
+    def rank(node: Node) -> tuple[bool, bool, bool, bool]:
         is_intact = node.id not in volume.partly_restored_on
-        return not is_connected(node.id), is_intact, bool(volume.old_copy_on(node.id))
+        is_old = volume.old_copy_on(node.id) is not None
+        return not is_connected(node.id), is_intact, is_old, not users.may_run_on(volume.name, node)
 
     return min(candidate_nodes(view, volume, request), key=rank)
 

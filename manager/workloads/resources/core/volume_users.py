@@ -12,7 +12,9 @@ from collections.abc import Iterable
 from functools import cached_property
 
 from skep.domain.members import find_slot_in_name
+from skep.domain.options.constraints import are_met
 from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import MountKind
@@ -57,6 +59,16 @@ class VolumeUsers:
 
     def __init__(self, view: View) -> None:
         self._services = list(view.all(Service))
+
+    def may_run_on(self, name: str, node: Node) -> bool:
+        """Return whether a node meets the constraints of any service that uses a volume.
+
+        Such a node should do the work on a volume that all nodes can mount, because it learns the
+        volume's options and data.
+        """
+        users = self.find(name)
+        services = (service for service in self._services if service.name in users)
+        return any(are_met(service.spec.task.placement.constraints, node) for service in services)
 
     def find(self, name: str) -> set[str]:
         """Return the names of the services that may use a volume or write to a host path."""

@@ -7,6 +7,7 @@ from typing import Any
 from skep.domain.base import NodeId, pairs, replace
 from skep.domain.rows.images import PORT_ATTRIBUTE, Blob, Image, ImageCopy, image_id
 from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.spec.service import DOCKER, Placement, RunSpec, ServiceSpec, TaskSpec
 from skep.manager.workloads.images.core.copies import (
     REPLACE_AFTER_NS,
     UNUSED_GRACE_NS,
@@ -15,7 +16,7 @@ from skep.manager.workloads.images.core.copies import (
     replacement_due_at_ns,
     unused_images,
 )
-from tests.unit.manager.build import node
+from tests.unit.manager.build import node, service
 
 DIGEST = f"sha256:{'a' * 64}"
 
@@ -94,6 +95,18 @@ def test_images_of_a_stack_prefer_the_same_nodes() -> None:
     latest = image("shop/web", "n3", digest=f"sha256:{'b' * 64}", pushed_at_ns=5)
     large = image("shop/db", "n1", blobs=(Blob(digest=DIGEST, size_bytes=10**9),))
     assert rank_nodes("shop/web", [latest, large], nodes)[0].id == "n3"
+
+
+def test_images_prefer_the_nodes_that_may_run_them() -> None:
+    nodes = [image_node("n1"), replace(image_node("n2"), labels=(("trusted", "yes"),))]
+    task = TaskSpec(
+        run=RunSpec(image=f"skep.internal/shop/web@{DIGEST}"),
+        engine=DOCKER,
+        placement=Placement(constraints=("node.labels.trusted == yes",)),
+    )
+    services = [service(spec=ServiceSpec(name="web", task=task))]
+    for name, best in (("shop/web", "n2"), ("shop/db", "n1")):
+        assert rank_nodes(name, [image(name, "n1")], nodes, services)[0].id == best
 
 
 def test_used_and_recently_pushed_images_are_retained() -> None:
