@@ -33,6 +33,7 @@ from skep.domain.messages.livemetrics import (
     RouterCounters,
 )
 from skep.domain.messages.session import Assignment
+from skep.domain.options.confinement import is_network_admin
 from skep.domain.options.templates import referenced_vips
 from skep.domain.own_names import needs_own_names, serves_dns
 from skep.domain.principal import CLUSTER_PRINCIPAL
@@ -132,6 +133,7 @@ class TaskNetwork:
             serves_dns=needs.serves_dns,
             resolvers=run.container.dns or default_resolvers,
             needs_own_names=needs_own_names(assignment.spec),
+            is_network_admin=is_network_admin(run.container),
         )
         self._live.add(task.id)
         try:

@@ -239,6 +239,11 @@ class Links:
         ]
         if self._wireguard is not None and plan.tunnel is not None:
             problems.extend(map(node_error, self._wireguard.differences(plan.tunnel)))
+        problems += [
+            node_error(f"networks: the source guard of {name} was missing or modified")
+            for name in sorted(sandbox.restored_guards)
+        ]
+        sandbox.restored_guards.clear()
         steps = diff(desired, observed.overlays)
         problems += _network_errors(
             plan, (OverlayError(step.network_id, reason(step)) for step in steps)

@@ -18,7 +18,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
@@ -362,6 +362,9 @@ class KernelPlane:
         task_networks = [snapshot.networks[entry.network_id] for entry in request.attachments]
         pairs = zip(links, task_networks, strict=True)
         ingress = next((link for link, network in pairs if network.is_ingress), None)
+        if request.is_network_admin:
+            # All stacks share the ingress network and the gateway, so those links stay guarded.
+            links = tuple(replace(link, is_guarded=link is ingress) for link in links)
         address = "" if self._config.mesh_mtu else self._config.address
         check_no_overlap(task_networks, self._parts.links.gateway.subnet, address)
         if self._encryption.driver is None:

@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep.errors import Rejected, Retryable
-from skep.netproxy.kernel.links.adapters import messages
+from skep.netproxy.kernel.links.adapters import guards, messages
+from skep.netproxy.kernel.links.core.names import tag
+from skep.netproxy.kernel.links.core.observed import LinkRecord
 from skep.netproxy.kernel.links.core.overlays import Vxlan
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 from skep.netproxy.linux import netns
@@ -64,6 +66,10 @@ def _create_resources(host: Netlink, vxlan_port: int | None) -> Support:
                     "or install a kernel that has this module"
                 )
         index = messages.index_named(netlink, "vxlan")
+        try:
+            guards.install(netlink, "test", LinkRecord(index, "vxlan", "vxlan", tag("test")))
+        except OSError as error:
+            return Support(error.strerror or str(error))
         try:
             netlink.execute([messages.set_up(index)])
         except OSError as error:

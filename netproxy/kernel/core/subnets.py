@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from skep.domain.address import find_subnet
 from skep.domain.base import NetworkId
@@ -54,7 +55,9 @@ def has_new_subnets(
     """
     if any(link.network_id not in networks for link in links):
         return False
-    return links != task_links(attachments, networks)
+    return tuple(replace(link, is_guarded=True) for link in links) != task_links(
+        attachments, networks
+    )
 
 
 def address_offset(network: NetworkEntry, address: str) -> int:

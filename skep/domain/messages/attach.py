@@ -58,6 +58,8 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
     """Whether the task may look itself up as soon as it starts. If so, the request waits briefly
     for the task's names to reach this node.
     """
+    is_network_admin: bool = False
+    """Whether the task may send from any address on its networks, as a VPN gateway does."""
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):

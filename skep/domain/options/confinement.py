@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS
 from skep.domain.options import mountoptions
-from skep.domain.spec.container import BlockLimit, DeviceRequest, Ulimit
+from skep.domain.spec.container import BlockLimit, ContainerSpec, DeviceRequest, Ulimit
 from skep.domain.spec.service import PROCESS, RunSpec, TaskSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected
@@ -148,10 +148,21 @@ def find_host_namespace(mode: str) -> str:
     return "a host namespace" if mode == "host" else ""
 
 
+def find_unsafe_network_mode(mode: str) -> str:
+    """Return a description if the mode shares a network that Skep cannot guard, or ""."""
+    return "the engine's default bridge" if mode == "bridge" else find_host_namespace(mode)
+
+
 def find_unsafe_capability(name: str) -> str:
     """Return a description if the capability is not granted by default in Docker, or ""."""
     is_safe = name.upper().removeprefix("CAP_") in _SAFE_CAPABILITIES
     return "" if is_safe else f"the capability {name}"
+
+
+def is_network_admin(container: ContainerSpec) -> bool:
+    """Return whether a container can configure its own network, which only admins can allow."""
+    added = {name.upper().removeprefix("CAP_") for name in container.cap_add}
+    return container.is_privileged or not added.isdisjoint(("NET_ADMIN", "ALL"))
 
 
 def find_unsafe_security_option(option: str) -> str:

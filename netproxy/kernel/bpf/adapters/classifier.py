@@ -30,11 +30,14 @@ _CREATE, _EXCLUSIVE, _REPLACE = 0x400, 0x200, 0x100
 _FIELDS = struct.Struct("=BxxxiIII")
 _CLSACT_HANDLE, _CLSACT = 0xFFFF0000, 0xFFFFFFF1
 _KIND, _OPTIONS = 1, 2
+_CLASSIC_LENGTH, _CLASSIC_CODE, _CLASSIC_STEP_BYTES = 4, 5, 8
 _PROGRAM_FD, _PROGRAM_NAME, _FLAGS, _PROGRAM_ID = 6, 7, 8, 11
 _DIRECT_ACTION = 1
-_ETH_P_IP = 0x0800
+_ETH_P_ALL, _ETH_P_IP = 0x0003, 0x0800
 # The priority and handle of Skep's filters.
 _PRIORITY, _HANDLE = 0x5CE5, 1
+# A guard runs before all other filters.
+_GUARD_PRIORITY = 1
 
 
 class Direction(enum.IntEnum):
@@ -56,9 +59,13 @@ class Filter:
 def list_filters(netlink: Netlink, index: int) -> tuple[Filter, ...]:
     """Return Skep's filters on the interface with the given index. Raises OSError."""
     return tuple(
-        tc_filter
+        Filter(
+            direction,
+            options.get(_PROGRAM_NAME, b"").rstrip(b"\0").decode(errors="replace"),
+            int.from_bytes(options.get(_PROGRAM_ID, b""), "little"),
+        )
         for direction in Direction
-        for tc_filter, position in _filters(netlink, index, direction)
+        for options, position in _filters(netlink, index, direction)
         if _is_own(position)
     )
 
@@ -69,16 +76,31 @@ def attach(netlink: Netlink, index: int, direction: Direction, program: int, nam
     `program` is the program's file descriptor. Raises OSError, for example if a conflicting qdisc
     exists.
     """
-    fields = _FIELDS.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0)
-    qdisc = message(_NEW_QDISC, _CREATE | _EXCLUSIVE, fields, attribute(_KIND, b"clsact\0"))
-    netlink.execute([qdisc], ignore=(errno.EEXIST,))
-    options = (
-        attribute(_PROGRAM_FD, struct.pack("=I", program))
-        + attribute(_PROGRAM_NAME, name.encode() + b"\0")
-        + attribute(_FLAGS, struct.pack("=I", _DIRECT_ACTION))
-    )
-    kind = attribute(_KIND, b"bpf\0") + attribute(_OPTIONS, options)
-    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, direction, kind)])
+    _ensure_qdisc(netlink, index)
+    options = attribute(_PROGRAM_FD, struct.pack("=I", program))
+    options += attribute(_PROGRAM_NAME, name.encode() + b"\0")
+    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, direction, _bpf(options))])
+
+
+def set_guard(netlink: Netlink, index: int, code: bytes) -> None:
+    """Run a classic BPF program first on every frame that an interface receives.
+
+    Any previous guard is replaced atomically. `detach` leaves it in place. Raises OSError.
+    """
+    _ensure_qdisc(netlink, index)
+    options = attribute(_CLASSIC_LENGTH, struct.pack("=H", len(code) // _CLASSIC_STEP_BYTES))
+    options += attribute(_CLASSIC_CODE, code)
+    info = _GUARD_PRIORITY << 16 | socket.htons(_ETH_P_ALL)
+    fields = _FIELDS.pack(0, index, _HANDLE, Direction.IN, info)
+    netlink.execute([message(_NEW_FILTER, _CREATE | _REPLACE, fields, _bpf(options))])
+
+
+def read_guard(netlink: Netlink, index: int) -> bytes:
+    """Return the code of an interface's guard, which is empty if it has none. Raises OSError."""
+    for options, position in _filters(netlink, index, Direction.IN):
+        if position == (_GUARD_PRIORITY, _HANDLE):
+            return options.get(_CLASSIC_CODE, b"")
+    return b""
 
 
 def detach(netlink: Netlink, index: int) -> None:
@@ -102,6 +124,18 @@ def detach(netlink: Netlink, index: int) -> None:
         )
 
 
+def _ensure_qdisc(netlink: Netlink, index: int) -> None:
+    fields = _FIELDS.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0)
+    qdisc = message(_NEW_QDISC, _CREATE | _EXCLUSIVE, fields, attribute(_KIND, b"clsact\0"))
+    netlink.execute([qdisc], ignore=(errno.EEXIST,))
+
+
+def _bpf(options: bytes) -> bytes:
+    """Return the attributes of a filter whose program returns the verdict."""
+    options += attribute(_FLAGS, struct.pack("=I", _DIRECT_ACTION))
+    return attribute(_KIND, b"bpf\0") + attribute(_OPTIONS, options)
+
+
 def _is_own(position: tuple[int, int]) -> bool:
     return position == (_PRIORITY, _HANDLE)
 
@@ -113,8 +147,8 @@ def _filter(number: int, flags: int, index: int, direction: Direction, kind: byt
 
 def _filters(
     netlink: Netlink, index: int, direction: Direction
-) -> Iterator[tuple[Filter, tuple[int, int]]]:
-    """Yield all filters for one direction, each with its priority and handle."""
+) -> Iterator[tuple[dict[int, bytes], tuple[int, int]]]:
+    """Yield the options of each filter for one direction, with its priority and handle."""
     try:
         responses = netlink.dump(message(_GET_FILTER, 0, _FIELDS.pack(0, index, 0, direction, 0)))
     except OSError as error:
@@ -126,7 +160,4 @@ def _filters(
         parts = dict(attributes(response[HEADER_BYTES + _FIELDS.size :]))
         if not handle:
             continue  # the list head for this priority, not a filter
-        options = dict(attributes(parts.get(_OPTIONS, b"")))
-        name = options.get(_PROGRAM_NAME, b"").rstrip(b"\0").decode(errors="replace")
-        program_id = int.from_bytes(options.get(_PROGRAM_ID, b""), "little")
-        yield Filter(direction, name, program_id), (info >> 16, handle)
+        yield dict(attributes(parts.get(_OPTIONS, b""))), (info >> 16, handle)

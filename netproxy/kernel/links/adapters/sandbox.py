@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from skep.errors import Retryable
-from skep.netproxy.kernel.links.adapters import messages, node_namespaces
+from skep.netproxy.kernel.links.adapters import guards, messages, node_namespaces
 from skep.netproxy.kernel.links.adapters.messages import Veth
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import (
@@ -59,6 +59,8 @@ class Sandbox:
         """Bridge ports, keyed by interface name."""
         self.egress: dict[str, str] = {}
         """Egress addresses, keyed by task ID."""
+        self.restored_guards: set[str] = set()
+        """The ports whose source guard `read` has restored, and that have not been reported yet."""
         self._indexes: dict[str, int] = {}
         self._is_read = False
         self.host = Netlink()
@@ -68,6 +70,8 @@ class Sandbox:
         self.tunnel: Netlink | None = None
         try:
             self.read()
+            # A crash or another release may have left ports without the current guard.
+            self.restored_guards.clear()
         except BaseException:
             self.close()
             raise
@@ -87,7 +91,7 @@ class Sandbox:
     # ------------------------------------------------------------------------------ reading
 
     def read(self) -> ObservedLinks:
-        """Read the sandbox state, and delete untagged links left by a crashed process."""
+        """Read the sandbox state, restore source guards, and delete links that a crash left."""
         self.underlay = _underlay(self.host, self.config)
         self._open_sandbox()
         if self.tunnel is not None:
@@ -101,6 +105,7 @@ class Sandbox:
             number = messages.namespace_id(self.netlink, self.config.tunnel)
             records = replace(records, tunnel=number)
         self.drop([link.index for link in records.links if self._is_stray(link)])
+        self.restored_guards.update(guards.restore(self.netlink, self.config.node, records.links))
         self._indexes = {link.name: link.index for link in records.links}
         observed = assemble(self.config.node, records)
         self.overlays, self.ports = dict(observed.overlays), dict(observed.ports)
@@ -226,8 +231,10 @@ class Sandbox:
         netlink = self.ensure_tunnel() if vxlan.is_encrypted else self.host
         with netns.open_namespace(self.config.sandbox) as fd:
             netlink.execute(messages.make_vxlan(name, vxlan, fd))
-        self.netlink.execute([messages.set_alias(name, tag(self.config.node, net=network_id))])
+        alias = tag(self.config.node, net=network_id)
+        self.netlink.execute([messages.set_alias(name, alias)])
         index = self.index(name)
+        guards.install(self.netlink, self.config.node, LinkRecord(index, name, "vxlan", alias))
         master = self.index(interface_name(BRIDGE, network_id))
         # Disable learning and flooding on the port before adding any peers.
         self.netlink.execute([messages.set_up(index, master=master), messages.set_port(index)])
@@ -281,6 +288,7 @@ class Sandbox:
         for veth in veths:
             self._indexes.pop(veth.name, None)
             index = self.index(veth.name)
+            self._guard(index, veth)  # the peer is still down
             port_requests += messages.configure_port(
                 index, veth.address, is_isolated=veth.is_isolated
             )
@@ -296,10 +304,15 @@ class Sandbox:
             self.create_veths([veth], namespace_fd)
             return
         self._indexes[veth.name] = link.index
+        self._guard(link.index, veth)
         if link.alias != veth.alias or link.master != veth.bridge or not link.is_up:
             up = messages.set_up(link.index, master=veth.bridge, alias=veth.alias)
             port = messages.configure_port(link.index, veth.address, is_isolated=veth.is_isolated)
             self.netlink.execute([up, *port])
+
+    def _guard(self, index: int, veth: Veth) -> None:
+        link = LinkRecord(index, veth.name, "veth", veth.alias)
+        guards.install(self.netlink, self.config.node, link)
 
     def settle(self, names: Iterable[str]) -> None:
         """Put bridge ports into the forwarding state as soon as their peers are up.

@@ -15,6 +15,7 @@ from skep.netproxy.kernel.links.adapters.egress import Egress
 from skep.netproxy.kernel.links.adapters.messages import Veth
 from skep.netproxy.kernel.links.adapters.node_namespaces import LOOPBACK
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox, finish_peers
+from skep.netproxy.kernel.links.core.guards import UNGUARDED
 from skep.netproxy.kernel.links.core.names import (
     EGRESS,
     NAME_LIMIT,
@@ -106,9 +107,10 @@ class Tasks:
         # Record the port before creating it, so that `detach` removes it even after a failure.
         self._sandbox.ports[name] = Port(name, link.network_id, link.address, task_id)
         index, mtu = bridge
+        exemption = {} if link.is_guarded else {UNGUARDED: "1"}
         return Veth(
             name=name,
-            alias=tag(node, task=task_id, net=link.network_id, ip=link.address),
+            alias=tag(node, task=task_id, net=link.network_id, ip=link.address, **exemption),
             bridge=index,
             mtu=mtu,
             peer=link.interface,
@@ -198,6 +200,8 @@ def _set_sysctls(reverse_path: int) -> None:
     netns.reuse_ports()
     for scope in ("all", "default"):
         netns.sysctl(f"ipv4/conf/{scope}/rp_filter", reverse_path)
+        # The source guard drops ARP requests that carry the address of another interface.
+        netns.sysctl(f"ipv4/conf/{scope}/arp_announce", 2)
         # Managers assign addresses, so duplicate address detection would only delay the first
         # packet.
         netns.sysctl(f"ipv6/conf/{scope}/accept_dad", 0)

@@ -33,6 +33,8 @@ class TaskLink:
     prefix_length: int
     interface: str
     subnets: tuple[str, ...] = ()
+    is_guarded: bool = True
+    """Whether the task can send only from `address`; see `guards`."""
 
 
 @dataclass(frozen=True, slots=True)

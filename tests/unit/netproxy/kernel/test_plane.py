@@ -601,3 +601,20 @@ def test_reason_for_not_using_bpf_is_reported(monkeypatch: pytest.MonkeyPatch) -
     assert vipmodes.choose("skt-x", "nft").fallback_reason is None
     with pytest.raises(Rejected, match="too old; use --vip nft instead"):
         vipmodes.choose("skt-x", "bpf")
+
+
+def test_network_admin_is_unguarded_only_on_its_own_networks(node: Node) -> None:
+    async def scenario() -> None:
+        plane = await node.open_plane("nft")
+        await node.apply(plane)
+        await node.attach(plane, 11)
+        await plane.attach(replace(request(12), is_network_admin=True), node.snapshot)
+        await node.apply(plane)
+        assert await plane.differences() == ()
+        await plane.close(0)
+
+    node.run(scenario)
+    links = node.machine.command(node.config.sandbox, "ip", "link").split()
+    assert [alias for alias in links if "unguarded" in alias] == [
+        f"skep:{node.name}:task=t12:net={APP}:ip=10.0.1.12:unguarded=1"
+    ]

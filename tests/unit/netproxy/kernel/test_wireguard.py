@@ -230,6 +230,14 @@ def test_nothing_is_sent_without_the_peers_key(pair: NodePair) -> None:
     eventually(pair.can_ping)
 
 
+def remove_guards(pair: NodePair) -> None:
+    """Let every frame through, as from a privileged task, so that only encryption is tested."""
+    for node in pair.nodes:
+        for name in node.sandbox():
+            if name.startswith(("skt-", "skx-")):
+                node.lab.command(node.config.sandbox, "tc", "qdisc", "del", "dev", name, "clsact")
+
+
 def test_plaintext_packets_for_encrypted_network_are_dropped(pair: NodePair) -> None:
     """A machine that can reach a node's VXLAN port can reach only its unencrypted networks."""
     eventually(pair.can_ping)
@@ -237,6 +245,7 @@ def test_plaintext_packets_for_encrypted_network_are_dropped(pair: NodePair) -> 
     paths = pair.add_plaintext_network()
     assert ping(paths[0], "10.0.2.3") is not None
     sent = next(f for f in pair.wire.udp(4789) if f[VNI] == CLEAR.to_bytes(3, "big"))
+    remove_guards(pair)
     # Send the same packet with the VNI of each network, and capture what arrives.
     with PacketCapture(pair.nodes[1].config.sandbox) as captured:
         for number in (CLEAR, 5001):
@@ -249,6 +258,7 @@ def test_plaintext_packets_for_encrypted_network_are_dropped(pair: NodePair) -> 
 
 def test_packets_from_task_to_local_tunnel_address_are_dropped(pair: NodePair) -> None:
     """A task can send frames to its network's bridge."""
+    remove_guards(pair)
     bridge = interface_name(BRIDGE, "secret")
     output = in_sandbox(pair, "ip", "-o", "link", "show", bridge)
     mac = bytes.fromhex(output.partition("link/ether ")[2].split()[0].replace(":", ""))
@@ -285,6 +295,7 @@ def test_broadcast_on_another_network_does_not_reach_encrypted_network(
     """Bridges deliver broadcasts to their own namespace, whatever the claimed source address."""
     eventually(pair.can_ping)
     task, node = pair.add_plaintext_network()[0], pair.nodes[0]
+    remove_guards(pair)
     forged = _udp(source, target, _in_vxlan(5001, _broadcast(b"forged")))
     frame = mac + b"\x02\x42\x0a\0\2\3" + b"\x08\0" + forged
 
