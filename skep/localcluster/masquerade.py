@@ -1,7 +1,8 @@
 """Outbound NAT for a local cluster that uses the kernel data plane.
 
 The host masquerades its nodes' traffic, as Docker does for containers. Docker's firewall drops
-other forwarded traffic unless the DOCKER-USER chain accepts it.
+other forwarded traffic unless the DOCKER-USER chain accepts it. As on an installed node, the
+bridges of container engines stay closed, except for the ports that their containers publish.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from skep.errors import Rejected, Retryable
+from skep.netproxy.kernel.ingress.adapters.uplinks import read_uplinks
+from skep.netproxy.kernel.ingress.core.confinement import CLOSED_BRIDGE, UNSOLICITED
 from skep.netproxy.kernel.nft.adapters.nft import Nft
+from skep.netproxy.kernel.nft.core.writer import add_elements
 
 IP_FORWARD = Path("/proc/sys/net/ipv4/ip_forward")
 _DOCKER_USER_CHAIN = "DOCKER-USER"
@@ -55,12 +59,19 @@ def disable(interface: str) -> None:
 
 def _add_nat_table(interface: str, subnet: str) -> None:
     rule = f'ip saddr {subnet} oifname != "{interface}" masquerade'
+    uplinks = (f'"{name}"' for name in sorted(read_uplinks()))
     Nft().run(
         f"table ip {interface}\n"
         f"delete table ip {interface}\n"
         f"table ip {interface} {{\n"
         f"  chain leave {{ type nat hook postrouting priority 100; {rule}; }}\n"
-        "}\n"
+        "  set uplinks { type ifname; }\n"
+        f"  chain from_node {{ ct status dnat accept; {CLOSED_BRIDGE}; }}\n"
+        "  chain forward {\n"
+        "    type filter hook forward priority 0\n"
+        f'    {UNSOLICITED} iifname "{interface}" goto from_node\n'
+        "  }\n"
+        "}\n" + "".join(add_elements(interface, "uplinks", uplinks)) + "\n"
     )
 
 

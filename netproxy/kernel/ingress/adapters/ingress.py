@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from skep.domain.messages.netproxy_errors import (
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, routes
 from skep.netproxy.kernel.ingress.adapters.return_path import ReturnPathPrograms
+from skep.netproxy.kernel.ingress.adapters.uplinks import read_uplinks
 from skep.netproxy.kernel.ingress.core import reader, return_routes, table
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import (
@@ -73,6 +74,8 @@ class ObservedIngress:
     """The ingress nodes for which each task has a return route, by namespace path."""
     conflicts: tuple[str, ...] = ()
     """Descriptions of third-party rules that drop connections."""
+    has_stale_uplinks: bool = False
+    """Whether the bridges that the table opens to tasks differ from the host's uplinks."""
 
 
 class Ingress:
@@ -115,6 +118,7 @@ class Ingress:
         self._current: IngressTable | None = None
         self._applied_node: tuple[tuple[IngressPort, ...], Egress] | None = None
         self._applied: DesiredIngress | None = None
+        self._uplinks: frozenset[str] = frozenset()
         self._unsettled: set[PortKey] = set()
         self._conflicts: tuple[str, ...] = ()
         self._tasks: NamespaceCache[_DesiredTask] = NamespaceCache()
@@ -190,6 +194,8 @@ class Ingress:
                 for task, nodes in nodes_by_task.items()
             },
             conflicts=self._conflicts,
+            has_stale_uplinks=current is not None
+            and current.uplinks != run_inside(self._namespace, read_uplinks),
         )
 
     def counters(self) -> tuple[tuple[PortStats, ...], int]:
@@ -252,7 +258,9 @@ class Ingress:
             reuse_ports()
             self._current = self._read()
             self._unsettled.update(ports)
-        change = table.change(self._node, self._body, self._current, desired.ports, desired.egress)
+            self._uplinks = read_uplinks()
+        egress = replace(desired.egress, uplinks=self._uplinks)
+        change = table.change(self._node, self._body, self._current, desired.ports, egress)
         self._unsettled.update(change.touched)
         if change.script:
             self._nft.run(change.script)
@@ -397,6 +405,8 @@ def differences(desired: DesiredIngress, observed: ObservedIngress) -> list[Netp
     problems += [node_error(f"published port {n}/{name} should not be open") for name, n in actual]
     if set(observed.gateways or ()) != table.merge_subnets(desired.egress.gateways):
         problems.append(node_error("the masquerading rules do not match the tasks' addresses"))
+    if observed.has_stale_uplinks:
+        problems.append(node_error("the bridges that tasks can reach do not match the uplinks"))
     for path, nodes in observed.tasks.items():
         if nodes is None or set(nodes) != set(desired.nodes):
             problems.append(

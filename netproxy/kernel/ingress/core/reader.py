@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from skep.netproxy.core.stats import PortStats
+from skep.netproxy.kernel.ingress.core.confinement import RULE_COUNTS
 from skep.netproxy.kernel.ingress.core.fastpath import Traffic
 from skep.netproxy.kernel.ingress.core.table import (
     BASE_RULE_COUNT,
@@ -33,6 +34,8 @@ def read_table(body: str, listing: Listing) -> IngressTable | None:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:
         return None
+    if any(len(listing.rules.get(chain, ())) != count for chain, count in RULE_COUNTS.items()):
+        return None
     try:
         elements = listing.elements
         ranges = {
@@ -46,6 +49,7 @@ def read_table(body: str, listing: Listing) -> IngressTable | None:
             frozenset(map(subnet_of, elements["gateways"])),
             frozenset(map(subnet_of, elements["overlays"])),
             frozenset(int(str(port)) for port in elements["untracked"]),
+            frozenset(map(str, elements["uplinks"])),
         )
         table.check_invariants()
         if set(guards) != table.published() or _counters_missing(table, listing):

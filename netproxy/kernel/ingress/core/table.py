@@ -12,7 +12,7 @@ one second.
 Packets from the node's gateway subnets are masqueraded when they leave the cluster. They are also
 masqueraded when they go to a published port, because other nodes may use the same subnets and the
 port may forward to the connecting task itself. New inbound connections through the gateway are
-dropped.
+dropped. See `confinement` for the destinations that tasks and other nodes can reach.
 
 If a task replies on a connection that this node does not track, the node sends a reset. The client
 could not use the reply, and the reset keeps the task's socket from staying open.
@@ -25,6 +25,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from skep.errors import Rejected
+from skep.netproxy.kernel.ingress.core import confinement
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, check_address
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.round_robin import (
@@ -74,6 +75,8 @@ class Egress:
     """The UDP ports that carry overlay traffic between nodes. They bypass conntrack, which would
     add a tenth to the cost of every packet.
     """
+    uplinks: frozenset[str] = frozenset()
+    """The bridges that tasks may send to; see `confinement`."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,7 @@ class IngressTable:
     gateways: frozenset[str] = frozenset()
     overlays: frozenset[str] = frozenset()
     untracked: frozenset[int] = frozenset()
+    uplinks: frozenset[str] = frozenset()
 
     def published(self) -> frozenset[PortKey]:
         """Return all published ports, including those without tasks."""
@@ -165,7 +169,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
   set untracked {{
     type inet_service
   }}
-{map_of(map_type)}{writer.GUARD_CHAINS}\
+{map_of(map_type)}{writer.GUARD_CHAINS}{confinement.chains_of(interface)}\
   chain carried_in {{
     type filter hook prerouting priority -300
     udp dport @untracked notrack
@@ -193,6 +197,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
     oifname "{interface}" ct state new ct status ! dnat goto stray
     oifname "{HOST_GATEWAY}" ct state new drop
     iifname "{interface}" ct state new tcp flags & syn == 0 reject with tcp reset
+    {confinement.UNSOLICITED} iifname {{ "{interface}", "{HOST_GATEWAY}" }} goto from_task
   }}
   chain leaving {{
     type filter hook postrouting priority 0
@@ -208,7 +213,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
 
 # The number of rules in the base chains of `body_of`. Fewer rules mean that another process has
 # modified the table.
-BASE_RULE_COUNT = 15
+BASE_RULE_COUNT = 18
 
 
 def chain_of(key: PortKey) -> str:
@@ -279,6 +284,7 @@ def change(
         merge_subnets(egress.gateways),
         merge_subnets(egress.overlays),
         frozenset(egress.untracked),
+        egress.uplinks,
     )
     new = sorted(after.published() - before.published())
     removed = sorted(before.published() - after.published())
@@ -286,6 +292,8 @@ def change(
         lines += _set_lines(table, name, getattr(before, name), getattr(after, name))
     untracked = [frozenset(map(str, state.untracked)) for state in (before, after)]
     lines += _set_lines(table, "untracked", *untracked)
+    uplinks = [frozenset(f'"{name}"' for name in state.uplinks) for state in (before, after)]
+    lines += _set_lines(table, "uplinks", *uplinks)
     lines += _counter_lines(table, new)
     if update.touched:
         lines += update.lines(table, chain_of, _rules_of)
