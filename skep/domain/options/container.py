@@ -34,7 +34,7 @@ CONTAINER = (
     .allow_deployers(),
     Option("annotations", PAIRS, "annotations", engine="HostConfig.Annotations"),
     Option("network_mode", types.NETWORK_MODE, "network_mode").allow_deployers(
-        unless=confinement.find_host_namespace
+        unless=confinement.find_unsafe_network_mode
     ),
     Option("mac_address", types.MAC_ADDRESS, "mac_address", engine="MacAddress").allow_deployers(),
     Option("dns", types.ADDRESSES, "dns", "DNSConfig.Nameservers", "HostConfig.Dns")

@@ -129,6 +129,7 @@ ADMIN_ONLY_CASES: list[tuple[dict[str, Any], str]] = [
             ({"ipc": "host"}, "container.ipc: "),
             ({"cgroupns_mode": "host"}, "container.cgroupns_mode: "),
             ({"network_mode": "host"}, "container.network_mode: "),
+            ({"network_mode": "bridge"}, "the engine's default bridge"),
             ({"cgroup_parent": "/system.slice"}, "the option 'cgroup_parent'"),
             ({"annotations": (("run.oci.keep_original_groups", "1"),)}, "annotations"),
             ({"cap_add": ("SYS_ADMIN",)}, "the capability SYS_ADMIN"),
