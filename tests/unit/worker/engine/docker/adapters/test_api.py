@@ -20,7 +20,7 @@ from skep.runtime.disk import RealDisk
 from skep.worker.engine.docker.adapters import api as api_module
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, ContainerOwnership
-from skep.worker.engine.docker.adapters.prepare import check_start
+from skep.worker.engine.docker.adapters.start_check import check_start
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy, ImageRecord, PulledImage
 from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
