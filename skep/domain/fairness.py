@@ -2,7 +2,8 @@
 
 A user gets another slot only while more slots are free than the user already holds. One user can
 therefore hold at most half of the slots, a second user half of the rest, and so on. Admins, nodes,
-and managers may take the last slots. They share the account "".
+and managers may take the last slots. They share the account "". A user's previews have a separate
+account, which gets half as much.
 """
 
 from __future__ import annotations
@@ -13,11 +14,14 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from skep.domain.identity import Caller, current_caller
+from skep.domain.metric_accounts import is_preview_account, name_account
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.errors import CallError, Code
 
 # One eighth of the slots is reserved for callers without limits.
 RESERVED_DIVISOR = 8
+# Previews come from pull requests, so their work counts twice against a rate or a share.
+PREVIEW_WEIGHT = 2
 # Write rate per user: a burst of 4 MiB, then 1 MiB per second. All other callers wait while
 # managers persist and replicate a write. A small write is charged as 8 KiB.
 BYTES_PER_S = 1024**2
@@ -29,7 +33,13 @@ MAX_WAIT_S = 4.0
 
 def account_of(principal: Principal) -> str:
     """Return the account that is charged for a principal's work, or "" if it has no limits."""
-    return "" if principal.is_admin else principal.user or UNKNOWN_PRINCIPAL.user
+    if principal.is_admin:
+        return ""
+    return name_account(principal.user or UNKNOWN_PRINCIPAL.user, is_preview=principal.is_preview)
+
+
+def _get_weight(account: str) -> int:
+    return PREVIEW_WEIGHT if is_preview_account(account) else 1
 
 
 def current_account() -> str:
@@ -56,7 +66,9 @@ class ConcurrencyLimiter:
         free = self._limit - self.in_use
         if not account:
             return max(free, 0)
-        return max((free - self._limit // RESERVED_DIVISOR - self._in_use[account] + 1) // 2, 0)
+        held = self._in_use[account]
+        share = -(-(free + held - self._limit // RESERVED_DIVISOR) // (2 * _get_weight(account)))
+        return max(share - held, 0)
 
     def charge(self, account: str, count: int) -> None:
         """Record that an account has taken slots, or has released them if `count` is negative."""
@@ -110,7 +122,7 @@ class Pacer:
         wait_s = self.wait_s(account, now)
         if account:
             until = max(self._until.get(account, -math.inf), now - BURST_S)
-            self._until[account] = until + amount / self._rate_per_s
+            self._until[account] = until + amount * _get_weight(account) / self._rate_per_s
         return wait_s
 
 

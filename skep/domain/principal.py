@@ -23,6 +23,8 @@ class Principal(Struct, frozen=True, kw_only=True):
     escalate through an existing volume or a template. A node job cannot use an admin-only volume,
     or run in a task that has one.
     """
+    is_preview: bool = False
+    """Whether a preview defined the work. A user's previews share a separate, smaller account."""
 
     def limited_by(self, other: Principal) -> Principal:
         """Return the principal of work that two principals have defined: the less privileged."""

@@ -193,7 +193,7 @@ class TaskMetrics(Collector):
             and machine.status.is_up
             and machine.assignment.spec.task.engine in self._usages
         )
-        return interleave(running, lambda machine: machine.assignment.principal.user)[:TASKS_LIMIT]
+        return interleave(running, lambda machine: machine.assignment.principal)[:TASKS_LIMIT]
 
 
 # One scan of /proc serves all tasks in a scrape.

@@ -16,14 +16,13 @@ def revision_principal(view: View, revision: Revision | None) -> Principal:
     """Return the principal of the work that a revision defines, no matter who or what starts it.
 
     A preview's spec comes from a pull request, so it never has the permissions of the admin who
-    deployed it.
+    deployed it, and is not charged to the account of that user's other services.
     """
     if revision is None:
         return UNKNOWN_PRINCIPAL
-    principal = revision.principal
-    if principal.is_admin and is_in_preview(view, view.get(Service, revision.service_id)):
-        return Principal(user=principal.user or LOCAL_USER)
-    return principal
+    if is_in_preview(view, view.get(Service, revision.service_id)):
+        return Principal(user=revision.principal.user or LOCAL_USER, is_preview=True)
+    return revision.principal
 
 
 def is_in_preview(view: View, service: Service | None) -> bool:

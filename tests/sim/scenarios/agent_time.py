@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from skep.domain.base import SECOND_NS, TaskId
-from skep.domain.fairness import BURST_S
+from skep.domain.fairness import BURST_S, PREVIEW_WEIGHT
 from skep.domain.node_limits import COMMANDS_PER_S
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import HealthCheck, RunSpec, ServiceSpec, StackSpec, TaskSpec
@@ -40,9 +40,9 @@ async def eager_checks(world: World) -> None:
         await wait_for_services(cluster)
         counts.clear()
         await asyncio.sleep(SPAN_S)
-        if counts["shop-pr1_web"] > COMMANDS_PER_S * (SPAN_S + BURST_S):
+        if counts["shop-pr1_web"] > COMMANDS_PER_S / PREVIEW_WEIGHT * (SPAN_S + BURST_S):
             world.problem(f"violation: a preview took more than its share of checks: {counts}")
-        if min(counts["web"], counts["shop-pr1_web"]) < 5 * SPAN_S:
+        if min(counts["web"], counts["shop-pr1_web"] * PREVIEW_WEIGHT) < 5 * SPAN_S:
             world.problem(f"violation: checks were starved: {counts}")
 
 

@@ -18,9 +18,19 @@ from tests.support.simulated import in_simulation
 from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Harness, run_scenario
 
 DORA, EVE = Principal(user="dora"), Principal(user="eve")
+PREVIEW = replace(DORA, is_preview=True)
 
 
-def test_job_slots_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "shares",
+    [
+        ((DORA, 4), (EVE, 2), (CLUSTER_PRINCIPAL, 2)),
+        ((PREVIEW, 2), (DORA, 3), (CLUSTER_PRINCIPAL, 3)),
+    ],
+)
+def test_job_slots_are_shared(
+    monkeypatch: pytest.MonkeyPatch, shares: tuple[tuple[Principal, int], ...]
+) -> None:
     monkeypatch.setattr(exec, "JOB_SLOTS", 8)
 
     async def body(harness: Harness) -> None:
@@ -30,7 +40,7 @@ def test_job_slots_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
         )
         async with connect([M1], env=harness.env) as cluster:
             sessions = []
-            for principal, share in ((DORA, 4), (EVE, 2), (CLUSTER_PRINCIPAL, 2)):  # noqa: B007
+            for principal, share in shares:  # noqa: B007
                 for _ in range(share):
                     spec = ExecSpec(argv=("echo",), has_input=True)
                     sessions.append(await cluster.tasks.start_exec("t1", spec))

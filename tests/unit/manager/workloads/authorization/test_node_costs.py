@@ -9,13 +9,14 @@ import pytest
 
 from skep.domain import bundles
 from skep.domain.base import SECOND_NS, NodeId, VolumeId, pairs, replace
+from skep.domain.fairness import Pacer, account_of
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.images import Blob, Image
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Revision, Volume
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.users import Quota, User, UserRole
@@ -35,6 +36,7 @@ from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core.steps import find_job
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.images.core.registry import store_image
 from skep.manager.workloads.resources.core.retained import check_retained_quota
 from tests.unit.manager.api.control.deployers import spec
@@ -81,9 +83,13 @@ async def deploy(api: QuotaApi, user: str, stack: StackSpec, **fields: Any) -> N
     await api.call(user, "DeployStack", DeployStackRequest, spec=stack, **fields)
 
 
-async def deploy_service(api: QuotaApi, user: str, service: ServiceSpec, replicas: int = 1) -> None:
+async def deploy_service(
+    api: QuotaApi, user: str, service: ServiceSpec, replicas: int = 1, **fields: Any
+) -> None:
     services = (replace(service, replicas=replicas),)
-    await deploy(api, user, StackSpec(name=service.name.partition("_")[0], services=services))
+    await deploy(
+        api, user, StackSpec(name=service.name.partition("_")[0], services=services), **fields
+    )
 
 
 def test_project_files_count_per_mount_and_task_across_stacks(
@@ -149,6 +155,24 @@ def test_preview_has_its_own_limits_even_for_an_admin(monkeypatch: pytest.Monkey
         await deploy(api, "admin", small, **PREVIEW)
         allowed = PreviewSpec(stack="shop", name="pr1", allow=("option:quota",))
         await deploy(api, "admin", large, **{**PREVIEW, "preview": allowed})
+
+    with_api(monkeypatch, body)
+
+
+def test_preview_does_not_take_the_agent_time_of_its_production(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api)
+        await deploy_service(api, "dora", spec("shop_web"))
+        await deploy_service(api, "dora", spec("shop-pr1_web"), **PREVIEW)
+        view, pacer = api.store.tables, Pacer(1)
+        production, preview = (
+            account_of(revision_principal(view, row)) for row in view.all(Revision)
+        )
+        pacer.reserve(preview, 0, 10)
+        assert pacer.reserve(production, 0, 10) == 0
+        assert (pacer.wait_s(production, 0), pacer.wait_s(preview, 0)) == (6, 16)
 
     with_api(monkeypatch, body)
 
