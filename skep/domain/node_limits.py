@@ -19,6 +19,8 @@ USER_DISK_BYTES, PREVIEW_DISK_BYTES = 200 << 30, 20 << 30
 USER_CHECKS_PER_S, PREVIEW_CHECKS_PER_S = 500, 50
 """Health, readiness and leader checks and queue reads, in all tasks."""
 MIN_CHECK_INTERVAL_NS = SECOND_NS // 10
+DEFAULT_TMPFS_BYTES = 64 << 20
+"""The size of a tmpfs volume that sets none. The kernel's default is half of the node's memory."""
 
 # ------------------------------------------------------------------------------------- nodes
 

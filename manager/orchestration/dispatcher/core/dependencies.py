@@ -31,6 +31,7 @@ from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
+from skep.domain.tmpfs import with_default_sizes
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
@@ -117,6 +118,8 @@ class Dependencies:
         stack = self.view.named(Stack, name) if name else None
         is_preview = stack is not None and stack.preview is not None
         principal = revision_principal(self.view, revision)
+        if not principal.is_admin:
+            spec = with_default_sizes(spec)
         if spec.task.run.pre_stop != revision.spec.task.run.pre_stop:
             # These hooks are updated without replacing tasks, so they may have a different author.
             latest = latest_revision(self.view, task.service_id, task.revision)

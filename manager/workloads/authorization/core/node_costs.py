@@ -7,19 +7,19 @@ a change that increases a total is rejected. For the limits, see `skep.domain.no
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple
 
 from skep.domain import bundles, node_limits
-from skep.domain.base import SECOND_NS, lookup
+from skep.domain.base import SECOND_NS
 from skep.domain.options.template_budget import FILES_LIMIT
 from skep.domain.rows.objects import Config, Secret, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import FileReference, Mount, MountKind
+from skep.domain.tmpfs import measure_tmpfs_volume, with_default_size
 from skep.explain.text import data_size
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -35,21 +35,6 @@ ALLOWANCE = "option:quota"
 _FIELD_BYTES = 256
 # The autoscaler rounds the interval of a queue up to this.
 _MIN_QUEUE_INTERVAL_NS = 5 * SECOND_NS
-_TMPFS_SIZE = re.compile(r"size=([1-9][0-9]{0,14})([kmg]?)", re.IGNORECASE)
-
-
-def measure_tmpfs_volume(mount: Mount) -> int | None:
-    """Return the size of a tmpfs volume, None if it has no fixed size, or 0 for other mounts.
-
-    Unlike a tmpfs mount, it can outlive the task that wrote to it and be populated from an image,
-    so the task's memory limit does not bound it.
-    """
-    if mount.kind is not MountKind.VOLUME or lookup(mount.driver_options, "type") != "tmpfs":
-        return 0
-    options = (lookup(mount.driver_options, "o") or "").split(",")
-    sizes = [option for option in options if option.startswith(("size", "nr_blocks"))]
-    match = _TMPFS_SIZE.fullmatch(sizes[-1]) if sizes else None
-    return None if match is None else int(match[1]) * 1024 ** " kmg".index(match[2].lower() or " ")
 
 
 class Meter:
@@ -67,7 +52,8 @@ class Meter:
 
     def measure_memory(self, service: Service, tasks: int) -> float:
         """Return the bytes of memory that a service's tasks need outside their own cgroups."""
-        volumes = sum(measure_tmpfs_volume(mount) or 0 for mount in service.spec.task.run.mounts)
+        mounts = map(with_default_size, service.spec.task.run.mounts)
+        volumes = sum(measure_tmpfs_volume(mount) or 0 for mount in mounts)
         return tasks * (volumes + self.measure_files(service))
 
     def measure_files(self, service: Service) -> int:

@@ -23,11 +23,11 @@ from skep.domain.rows.users import User
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import LABEL_PREFIX, routing_of
 from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.tmpfs import measure_tmpfs_volume, with_default_size
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import PENDING_VERSION, Transaction
 from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.workloads.authorization.core.node_costs import measure_tmpfs_volume
 from skep.manager.workloads.authorization.core.ownership import denied, describe_user
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
@@ -152,6 +152,11 @@ def _count_ports(spec: ServiceSpec) -> int:
     return len(spec.ports) + len(spec.exposed)
 
 
+def _count_unbounded_volumes(spec: ServiceSpec) -> int:
+    mounts = map(with_default_size, spec.task.run.mounts)
+    return sum(measure_tmpfs_volume(mount) is None for mount in mounts)
+
+
 def _measure_frequency(name: str, spec: ServiceSpec) -> int:
     """Return how often one of a task's checks runs per second, rounded up."""
     check = getattr(spec.task.run, name)
@@ -178,7 +183,7 @@ SERVICE_LIMITS = (
         "task.run.mounts",
         "tmpfs volumes without a fixed size, such as 'o: size=64m'",
         0,
-        lambda spec: sum(measure_tmpfs_volume(mount) is None for mount in spec.task.run.mounts),
+        _count_unbounded_volumes,
     ),
     Limit("labels", "characters in routes and Traefik labels", 32_768, _measure_router_labels),
     Limit("ports", "addresses", 16, lambda spec: len({port.host_ip for port in spec.ports})),

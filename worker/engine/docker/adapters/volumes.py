@@ -11,7 +11,9 @@ from collections.abc import Iterable
 
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.spec.storage import LOCAL, Mount, MountKind
+from skep.domain.tmpfs import measure_tmpfs_volume
 from skep.errors import Rejected, Retryable
+from skep.explain.text import data_size
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.mounts import (
@@ -52,7 +54,7 @@ async def ensure_volumes(api: DockerApi, mounts: Iterable[Mount]) -> None:
 
     Raises:
         Rejected: A volume grants access to the node that its mount does not declare, or has other
-            storage than the mount's options name.
+            storage or another size than the mount's options name.
         ApiError: A volume cannot be created.
         Retryable: The engine does not respond.
     """
@@ -78,6 +80,21 @@ async def ensure_volumes(api: DockerApi, mounts: Iterable[Mount]) -> None:
                 f"volume {mount.source} exists on this node with another type or device than in "
                 "its driver_opts; use a different volume name"
             )
+        check_tmpfs_size(existing, mount)
+
+
+def check_tmpfs_size(existing: Mount, declared: Mount) -> None:
+    """Raise Rejected if a tmpfs volume has another size than managers have charged for its mount.
+
+    Only an admin can have created a volume without a fixed size, so it is accepted.
+    """
+    size_bytes = measure_tmpfs_volume(existing)
+    if size_bytes and size_bytes != measure_tmpfs_volume(declared):
+        raise Rejected(
+            f"volume {existing.source} exists on this node as a tmpfs of {data_size(size_bytes)}, "
+            "which cannot be changed; declare that size in its driver_opts, or use a different "
+            "volume name"
+        )
 
 
 async def check_container(api: DockerApi, container_id: str) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import stat
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,9 +18,10 @@ from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.images import Blob, Image
-from skep.domain.rows.objects import Revision, Volume
+from skep.domain.rows.objects import Revision, Service, Task, Volume
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import Quota, User, UserRole
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import HealthCheck, LogPolicy, ServiceSpec, StackSpec
@@ -36,10 +39,13 @@ from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core.steps import find_job
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.images.core.registry import store_image
 from skep.manager.workloads.resources.core.retained import check_retained_quota
+from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from tests.unit.manager.api.control.deployers import spec
+from tests.unit.manager.build import task
 from tests.unit.manager.workloads.resources.test_quotas import QuotaApi, expect_denied, with_api
 
 MIB = 1 << 20
@@ -69,6 +75,32 @@ def mounting(stack: str, local: LocalPath, mounts: int, replicas: int = 1) -> St
     )
     services = (replace(service, replicas=replicas),)
     return StackSpec(name=stack, services=services, local_paths=(replace(local, bundle=b""),))
+
+
+def tmpfs(options: str) -> Mount:
+    driver_options = pairs({"type": "tmpfs", "device": "tmpfs", "o": options})
+    return Mount(kind=MountKind.VOLUME, target="/tmp", driver_options=driver_options)
+
+
+def with_tmpfs(name: str, options: str) -> ServiceSpec:
+    return spec(name, mounts=(tmpfs(options),))
+
+
+async def add_task(api: QuotaApi, name: str, **fields: Any) -> Task:
+    """Store a running task of a service's current revision."""
+    service = api.store.tables.named(Service, name)
+    assert service is not None
+    id_ = f"t{api.store.tables.count(Task)}"
+    row = task(
+        id_,
+        TaskState.RUNNING,
+        service_id=service.id,
+        revision=service.task_revision,
+        node_id="n1",
+        **fields,
+    )
+    await api.store.update(lambda tx: tx.create(row))
+    return row
 
 
 async def upload(api: QuotaApi, user: str, stack: str, *entries: bundles.Entry) -> LocalPath:
@@ -197,23 +229,45 @@ def test_templates_count_after_expansion(monkeypatch: pytest.MonkeyPatch) -> Non
     ("options", "message"),
     [
         ("size=1m,size=300m", "300.0 MiB of node memory"),
-        *((o, "without a fixed size") for o in ("", "size=0", "size=50%", "size=1m,nr_blocks=0")),
+        *((o, "without a fixed size") for o in ("size=0", "size=50%", "size=1m,nr_blocks=0")),
     ],
 )
 def test_tmpfs_volume_counts_at_its_size(
     monkeypatch: pytest.MonkeyPatch, options: str, message: str
 ) -> None:
-    def using(options: str) -> ServiceSpec:
-        driver_options = pairs({"type": "tmpfs", "device": "tmpfs", "o": options})
-        mount = Mount(kind=MountKind.VOLUME, target="/tmp", driver_options=driver_options)
-        return spec("one_web", mounts=(mount,))
-
     async def body(api: QuotaApi) -> None:
         await set_quota(api)
-        await expect_denied(deploy_service(api, "dora", using(options)), message)
-        await deploy_service(api, "dora", using("size=64m,uid=1000"))
+        await expect_denied(deploy_service(api, "dora", with_tmpfs("one_web", options)), message)
+        await deploy_service(api, "dora", with_tmpfs("one_web", "size=64m,uid=1000"))
 
     with_api(monkeypatch, body)
+
+
+def test_tmpfs_volume_of_a_deployer_has_a_default_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api)
+        await expect_denied(deploy_service(api, "dora", with_tmpfs("one_web", ""), 5), "320.0 MiB")
+        for user, options in (("dora", f"uid=1,size={64 * MIB}"), ("admin", "uid=1")):
+            await deploy_service(api, user, with_tmpfs(f"{user}_web", "uid=1"))
+            row = await add_task(api, f"{user}_web")
+            assignment = Dependencies(api.store.tables).assignment(row)
+            assert assignment is not None
+            assert assignment.spec.task.run.mounts == (tmpfs(options),)
+
+    with_api(monkeypatch, body)
+
+
+def test_existing_tmpfs_volume_must_have_the_declared_size() -> None:
+    def ensure(existing: str, declared: Mount) -> None:
+        volume = {"Name": "one_tmp", "Options": dict(tmpfs(existing).driver_options)}
+        api = mock.Mock(get=mock.AsyncMock(return_value=volume))
+        asyncio.run(ensure_volumes(api, [replace(declared, source="one_tmp")]))
+
+    for declared in (tmpfs("size=4k"), replace(tmpfs(""), driver_options=())):
+        with pytest.raises(Rejected, match=r"as a tmpfs of 200\.0 MiB"):
+            ensure("size=200m", declared)
+    ensure("size=1m", tmpfs("size=1024k,uid=1"))
+    ensure("", tmpfs("size=64m"))
 
 
 def test_logs_are_limited_across_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
