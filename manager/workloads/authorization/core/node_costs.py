@@ -1,20 +1,23 @@
 """Limits the memory, disk space and agent time that nodes spend on a user's or preview's services.
 
-Costs are measured after expansion, for every mount and every task. As with the other quotas, only
-a change that increases a total is rejected. For the limits, see `skep.domain.node_limits`.
+Costs are measured after expansion, for every mount and every task. A task is charged for the spec
+that it runs until it has exited. As with the other quotas, only a change that increases a total is
+rejected. For the limits, see `skep.domain.node_limits`.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from skep.domain import bundles, node_limits
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.options.template_budget import FILES_LIMIT
-from skep.domain.rows.objects import Config, Secret, Service
+from skep.domain.rows.objects import Config, Revision, Secret, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.spec.service import RunSpec
@@ -49,6 +52,42 @@ class Meter:
         self._pending = pending
         self._planned = {row.id for _, row in tx.rows() if row is not None and pending}
         self._templates: dict[str, tuple[int, bool]] = {}
+        self._tasks: dict[str, list[Task]] = {}
+
+    def measure_service(self, cost: Cost, service: Service, min_tasks: int = 0) -> float:
+        """Return a service's cost at its latest spec, or with its current tasks if that is more."""
+        count = max(quotas.count_tasks(self._view, service), min_tasks)
+        tasks = self._list_tasks(service)
+        planned = cost.measure(self, service, count) if count else 0
+        if len(tasks) <= count and all(task.revision == service.task_revision for task in tasks):
+            return planned
+        missing = cost.measure(self, service, max(count - len(tasks), 0))
+        return max(planned, missing + self._measure_tasks(cost, service, tasks))
+
+    def measure_stopping(self, cost: Cost, service: Service) -> float:
+        """Return the cost of a service's tasks that have been told to stop, but have not exited."""
+        tasks = (task for task in self._list_tasks(service) if not task.is_wanted)
+        return self._measure_tasks(cost, service, tasks)
+
+    def _list_tasks(self, service: Service) -> list[Task]:
+        """Return the tasks that hold resources, or will. Nobody can stop those of a lost node."""
+        if service.id not in self._tasks:
+            self._tasks[service.id] = [
+                task
+                for task in self._view.tasks_of_service(service.id)
+                if not task.is_terminal
+                and (task.is_wanted or (task.node_id is not None and task.lost_at_ns is None))
+            ]
+        return self._tasks[service.id]
+
+    def _measure_tasks(self, cost: Cost, service: Service, tasks: Iterable[Task]) -> float:
+        total = 0.0
+        for number, count in Counter(task.revision for task in tasks).items():
+            if (row := self._view.get(Revision, revision_id(service.id, number))) is not None:
+                # Only the latest spec reads a queue.
+                spec = replace(row.spec, autoscale=None)
+                total += cost.measure(self, replace(service, spec=spec), count)
+        return total
 
     def measure_memory(self, service: Service, tasks: int) -> float:
         """Return the bytes of memory that a service's tasks need outside their own cgroups."""
@@ -170,57 +209,55 @@ def check_costs(
         CallError: PERMISSION_DENIED if a limit is exceeded.
     """
     meter = Meter(tx, pending or {})
-    changes: list[_Change] = []
+    changes: dict[bool, list[_Change]] = {}
     previews: dict[str, list[_Change]] = {}
     for before, after in tx.rows():
         if isinstance(after, Service):
-            changes.append((before if isinstance(before, Service) else None, after))
-            stack = tx.named(Stack, name := stack_name(tx, after))
-            is_preview = stack is not None and stack.expires_at_ns is not None
-            if stack and is_preview and not Boundary(tx, name, stack.preview).allows(ALLOWANCE):
-                previews.setdefault(name, []).append(changes[-1])
+            change = (before if isinstance(before, Service) else None, after)
+            stack = _find_preview(tx, after)
+            changes.setdefault(stack is not None, []).append(change)
+            if stack and not Boundary(tx, stack.name, stack.preview).allows(ALLOWANCE):
+                previews.setdefault(stack.name, []).append(change)
     for name, preview_changes in previews.items():
         _check_preview(tx, meter, name, preview_changes)
     if user is not None:
-        _check_user(tx, meter, user, changes)
+        for is_preview, user_changes in changes.items():
+            _check_user(tx, meter, user, user_changes, is_preview=is_preview)
 
 
-def _check_user(view: View, meter: Meter, user: User, changes: list[_Change]) -> None:
+def _find_preview(view: View, service: Service) -> Stack | None:
+    stack = view.named(Stack, stack_name(view, service))
+    return stack if stack is not None and stack.expires_at_ns is not None else None
+
+
+def _check_user(
+    view: View, meter: Meter, user: User, changes: list[_Change], *, is_preview: bool
+) -> None:
+    """Check the totals of a user's previews, or of the user's other services."""
+    subject = f"{'the previews of ' if is_preview else ''}{describe_user(user)}"
+    account = _Account(
+        view,
+        meter,
+        changes,
+        lambda row: row.owner == user.id and (_find_preview(view, row) is not None) == is_preview,
+    )
     for cost in COSTS:
-        limit = getattr(user.quota, cost.quota)
-        excess = _find_excess(
-            view,
-            partial(_measure, view, meter, cost),
-            limit,
-            changes,
-            lambda row: row.owner == user.id,
-        )
-        if excess is not None:
+        if excess := account.describe_excess(cost, getattr(user.quota, cost.quota)):
             raise denied(
-                f"{describe_user(user)} {_explain(cost, limit, *excess)}. An admin can change the "
-                f"limit: skep user limit {user.id} --{cost.quota.removesuffix('_bytes')} N"
+                f"{subject} {excess}. An admin can change the limit: skep user limit {user.id} "
+                f"--{cost.quota.removesuffix('_bytes')} N"
             )
 
 
 def _check_preview(view: View, meter: Meter, name: str, changes: list[_Change]) -> None:
-    def measure(cost: Cost, row: Service) -> float:
-        # The autoscaler checks only the quota of a deployer.
-        policy = row.spec.autoscale
-        return _measure(view, meter, cost, row, 0 if policy is None else policy.max_replicas)
-
     opt_in = f"To lift the limits of previews, deploy it with --allow {ALLOWANCE}"
+    # The autoscaler checks only the quota of a deployer.
+    account = _Account(
+        view, meter, changes, lambda row: stack_name(view, row) == name, at_max_replicas=True
+    )
     for cost in COSTS:
-        excess = _find_excess(
-            view,
-            partial(measure, cost),
-            cost.preview_limit,
-            changes,
-            lambda row: stack_name(view, row) == name,
-        )
-        if excess is not None:
-            raise denied(
-                f"preview {name!r} {_explain(cost, cost.preview_limit, *excess)}. {opt_in}"
-            )
+        if excess := account.describe_excess(cost, cost.preview_limit):
+            raise denied(f"preview {name!r} {excess}. {opt_in}")
     for before, after in changes:
         limit = after.spec.task.limits.memory_bytes
         is_new = before is None or before.spec.task != after.spec.task
@@ -232,33 +269,47 @@ def _check_preview(view: View, meter: Meter, name: str, changes: list[_Change]) 
             )
 
 
-def _measure(view: View, meter: Meter, cost: Cost, service: Service, min_tasks: int = 0) -> float:
-    tasks = max(quotas.count_tasks(view, service), min_tasks)
-    return cost.measure(meter, service, tasks) if tasks else 0
+@dataclass
+class _Account:
+    """The services that share a limit: the changed services, and all that match `is_included`."""
 
+    view: View
+    meter: Meter
+    changes: list[_Change]
+    is_included: Callable[[Service], bool]
+    at_max_replicas: bool = False
 
-def _find_excess(
-    view: View,
-    measure: Callable[[Service], float],
-    limit: int,
-    changes: list[_Change],
-    is_included: Callable[[Service], bool],
-) -> tuple[float, str] | None:
-    """Return the new total and the service that grows most, if the changes exceed a limit."""
-    new = {after.id: measure(after) for _, after in changes}
-    growth = {
-        after.name: new[after.id] - (0 if before is None else measure(before))
-        for before, after in changes
-    }
-    if sum(growth.values()) <= 0:
-        return None
-    unchanged = (row for row in view.all(Service) if row.id not in new and is_included(row))
-    total = math.fsum((*new.values(), *map(measure, unchanged)))
-    return (total, max(growth, key=growth.__getitem__)) if total > limit else None
+    def describe_excess(self, cost: Cost, limit: int) -> str:
+        """Explain how the changes exceed a limit, or return "" if they do not."""
+        growth, starts_tasks = {}, False
+        for before, after in self.changes:
+            amount = self._measure(cost, after)
+            growth[after.name] = amount - (0 if before is None else self._measure(cost, before))
+            is_replaced = before is not None and before.task_revision != after.task_revision
+            starts_tasks |= growth[after.name] > 0 or (is_replaced and amount > 0)
+        if sum(growth.values()) > 0:
+            total = math.fsum(self._measure(cost, row) for row in self._services)
+            if total > limit:
+                return (
+                    f"would use {cost.format(total)} {cost.description} across all tasks, "
+                    f"including outdated ones, but the limit is {cost.format(limit)}; in service "
+                    f"{max(growth, key=growth.__getitem__)!r}, {cost.remedy}"
+                )
+        # A change that adds nothing still leaves tasks behind for their stop grace period.
+        if starts_tasks:
+            total = math.fsum(self.meter.measure_stopping(cost, row) for row in self._services)
+            if total > limit:
+                return (
+                    f"would keep {cost.format(total)} {cost.description} in tasks that are "
+                    f"stopping, but the limit is {cost.format(limit)}; wait until they have exited"
+                )
+        return ""
 
+    @cached_property
+    def _services(self) -> list[Service]:
+        changed = {after.id for _, after in self.changes}
+        return [row for row in self.view.all(Service) if row.id in changed or self.is_included(row)]
 
-def _explain(cost: Cost, limit: int, total: float, service: str) -> str:
-    return (
-        f"would use {cost.format(total)} {cost.description} across all tasks, but the limit is "
-        f"{cost.format(limit)}; in service {service!r}, {cost.remedy}"
-    )
+    def _measure(self, cost: Cost, service: Service) -> float:
+        policy = service.spec.autoscale if self.at_max_replicas else None
+        return self.meter.measure_service(cost, service, policy.max_replicas if policy else 0)

@@ -21,8 +21,9 @@ from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.objects import Revision, Service, Task, Volume
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.users import Quota, User, UserRole
+from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import HealthCheck, LogPolicy, ServiceSpec, StackSpec
 from skep.domain.spec.storage import (
@@ -35,6 +36,7 @@ from skep.domain.spec.storage import (
     SecretSpec,
 )
 from skep.errors import CallError, Rejected
+from skep.manager.controllers.autoscaler.core.decisions import Decision, write_decision
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import Step
@@ -268,6 +270,79 @@ def test_existing_tmpfs_volume_must_have_the_declared_size() -> None:
             ensure("size=200m", declared)
     ensure("size=1m", tmpfs("size=1024k,uid=1"))
     ensure("", tmpfs("size=64m"))
+
+
+def test_outdated_task_is_charged_until_it_exits(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api)
+        await deploy_service(api, "dora", with_tmpfs("one_web", "size=200m"))
+        old = await add_task(api, "one_web")
+        for options in ("size=201m", "size=4k"):
+            await deploy_service(api, "dora", with_tmpfs("one_web", options))
+        other = with_tmpfs("two_web", "size=200m")
+        await expect_denied(deploy_service(api, "dora", other), "400.0 MiB")
+        await api.store.update(lambda tx: tx.remove(Task, old.id))
+        await deploy_service(api, "dora", other)
+
+    with_api(monkeypatch, body)
+
+
+def test_updates_cannot_accumulate_stopping_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api)
+        for uid in (1, 2):
+            await deploy_service(api, "dora", with_tmpfs("one_web", f"size=200m,uid={uid}"))
+            await add_task(api, "one_web", desired=DesiredState.SHUTDOWN)
+        third = deploy_service(api, "dora", with_tmpfs("one_web", "size=200m"))
+        await expect_denied(third, "400.0 MiB", "wait until they have exited")
+
+    with_api(monkeypatch, body)
+
+
+def test_previews_do_not_take_the_quota_of_production(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        async def deploy_preview(name: str) -> None:
+            fields: dict[str, Any] = {**PREVIEW, "preview": PreviewSpec(stack="shop", name=name)}
+            await deploy_service(api, "dora", with_tmpfs(f"shop-{name}_web", "size=128m"), **fields)
+
+        await set_quota(api)
+        for name in ("pr1", "pr2"):
+            await deploy_preview(name)
+        await expect_denied(deploy_preview("pr3"), "the previews of deployer dora", "384.0 MiB")
+        await deploy_service(api, "dora", with_tmpfs("shop_web", "size=256m"))
+
+    with_api(monkeypatch, body)
+
+
+def test_quota_bounds_the_scaling_of_an_admins_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api, checks=20)
+        check = HealthCheck(test=("CMD", "true"), interval_ns=SECOND_NS // 5)
+        await deploy_service(api, "admin", spec("one_web", health=check))
+        await deploy_service(api, "dora", spec("one_web", health=check), 4)
+        assert all(row.principal.is_admin for row in api.store.tables.all(Revision))
+        await expect_denied(
+            deploy_service(api, "dora", spec("one_web", health=check), 5), "25 checks"
+        )
+
+    with_api(monkeypatch, body)
+
+
+def test_autoscaler_stops_at_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api)
+        policy = AutoscaleSpec(min_replicas=1, max_replicas=10, cpu_percent=50)
+        service = with_value(with_tmpfs("one_web", "size=80m"), "task.limits.cpu_nano", 10**9)
+        await deploy_service(api, "dora", replace(service, autoscale=policy))
+        (evaluated,) = api.store.tables.all(Service)
+        await api.store.update(lambda tx: tx.update(replace(evaluated, update=None, stack_id=None)))
+        await api.store.update(lambda tx: write_decision(tx, evaluated, Decision(10, "busy")))
+        (scaled,) = api.store.tables.all(Service)
+        assert scaled.autoscale is not None
+        assert scaled.spec.replicas == 3
+        assert "320.0 MiB of node memory" in scaled.autoscale.limit
+
+    with_api(monkeypatch, body)
 
 
 def test_logs_are_limited_across_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
