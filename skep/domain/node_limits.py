@@ -31,9 +31,13 @@ BUILTIN_PROBE_COST = 0.1
 STARTS_PER_S = 20
 """Attempts to prepare a task per account, which include restarts and the runs of jobs."""
 OUTPUT_BYTES_PER_S = 8 << 20
-"""Output of checks and hooks that the agent reads per account."""
+"""Output of checks and hooks that the agent reads per account. Logs have a separate limit of the
+same size.
+"""
+STREAM_BYTES_PER_S = 32 << 20
+"""Input and output of exec sessions, attached runs, copies and port forwards per account."""
 MIN_READ_BYTES = 4 << 10
-"""What a short read of such output counts as."""
+"""What a short read or frame counts as."""
 JOB_SLOTS = 512
 """Concurrent jobs, such as exec sessions and backups. Queue reads have a pool of the same size."""
 MOUNT_TARGETS_LIMIT = 1024

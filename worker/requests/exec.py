@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, TaskId, replace
-from skep.domain.fairness import ConcurrencyLimiter, account_of
+from skep.domain.fairness import ConcurrencyLimiter, Pacer, account_of
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
@@ -31,14 +31,14 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.domain.messages.peers import StoreJob
-from skep.domain.node_limits import JOB_SLOTS
+from skep.domain.node_limits import JOB_SLOTS, STREAM_BYTES_PER_S
 from skep.domain.principal import Principal
 from skep.domain.tasktext import error_text, quote
 from skep.errors import CallError, Fatal, PortClosed, Rejected, Retryable
 from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
-from skep.worker.engine.adapters.pacing import AgentTime
+from skep.worker.engine.adapters.pacing import AgentTime, PacedStream
 from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.requests.attachments import Attachment, Attachments
 from skep.worker.requests.running import (
@@ -123,6 +123,7 @@ class ExecRunner:
         self._job_slots = ConcurrencyLimiter("job slots of the node", JOB_SLOTS)
         self._queue_slots = ConcurrencyLimiter("queue reads of the node", JOB_SLOTS)
         self._time = AgentTime(env)
+        self._bandwidth = Pacer(STREAM_BYTES_PER_S)
         # A request that gets no slot still needs a stream to report that.
         self.running = RunningRequests(env, "exec", 4 * JOB_SLOTS)
         self.attachments = Attachments(env)
@@ -175,6 +176,9 @@ class ExecRunner:
             )
             await _report_problem(stream, request, problem)
             return
+        # Transfers of volumes and backups may keep services stopped, so they run at full speed.
+        if not (request.volume or request.backup or request.store):
+            stream = PacedStream(self._env, stream, self._bandwidth, request.principal)
         if isinstance(execution, Attachment):
             assert request.job is not None
             await execution.serve(stream, request.job.position)

@@ -12,6 +12,7 @@ from functools import partial
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, TaskId
+from skep.domain.fairness import Pacer
 from skep.domain.messages.session import (
     LOGS_FORMAT,
     LogMessage,
@@ -20,8 +21,10 @@ from skep.domain.messages.session import (
     LogStreamRequest,
     TaskLogRequest,
 )
+from skep.domain.node_limits import OUTPUT_BYTES_PER_S
 from skep.errors import CallError, Fatal, Rejected, Retryable, StreamBroken
 from skep.runtime.env import Env, Stream
+from skep.worker.engine.adapters.pacing import PacedStream
 from skep.worker.engine.protocol import Engine, LogChunk, LogQuery, LogReader
 from skep.worker.requests.running import RunningRequests, call_owning_engine, open_stream
 
@@ -38,6 +41,7 @@ class LogPublisher:
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._engines = engines
+        self._bandwidth = Pacer(OUTPUT_BYTES_PER_S)
         self.running = RunningRequests(env, "logs")
 
     def start(self, address: str, request: LogStreamRequest) -> None:
@@ -53,7 +57,8 @@ class LogPublisher:
                 stream_id=request.stream_id,
             )
             await stream.send(codec.encode(LogMessage(header=header)))
-            publication = _Publication(self._env, self._engines, request, stream)
+            paced = PacedStream(self._env, stream, self._bandwidth, request.principal)
+            publication = _Publication(self._env, self._engines, request, paced)
             sender = self._env.spawn(f"logs/{request.stream_id}/send", publication.run())
             try:
                 # The leader sends nothing, and closes the stream when the last reader disconnects.

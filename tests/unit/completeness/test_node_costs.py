@@ -325,6 +325,7 @@ def test_documentation_has_the_limits() -> None:
         f"{node_limits.COMMANDS_PER_S} commands per second",
         f"| {node_limits.STARTS_PER_S} per second |",
         f"{node_limits.OUTPUT_BYTES_PER_S >> 20} MiB per second",
+        f"{node_limits.STREAM_BYTES_PER_S >> 20} MiB per second",
         f"{node_limits.JOB_SLOTS} slots",
         size_text(node_limits.file_pool_bytes(0)),
     ):

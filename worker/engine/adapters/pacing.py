@@ -13,7 +13,7 @@ from skep.domain import node_limits
 from skep.domain.fairness import Pacer, account_of
 from skep.domain.principal import Principal
 from skep.domain.spec.service import HealthCheck
-from skep.runtime.env import Env
+from skep.runtime.env import Env, Stream
 
 # Pausing after every short read would cost more than the reads.
 _MIN_PAUSE_S = 0.05
@@ -46,6 +46,38 @@ class AgentTime:
 
     async def _wait(self, pacer: Pacer, principal: Principal, cost: float) -> None:
         if wait_s := pacer.reserve(account_of(principal), self._env.now(), cost):
+            await self._env.clock.sleep(wait_s)
+
+
+class PacedStream:
+    """A `Stream` that charges a principal for the bytes in both directions, and waits if needed."""
+
+    def __init__(self, env: Env, stream: Stream, pacer: Pacer, principal: Principal) -> None:
+        self._env = env
+        self._stream = stream
+        self._pacer = pacer
+        self._account = account_of(principal)
+        self.peer, self.certificate = stream.peer, stream.certificate
+
+    async def send(self, frame: bytes) -> None:
+        """Send a frame once the account's rate allows it."""
+        await self._charge(frame)
+        await self._stream.send(frame)
+
+    async def receive(self) -> bytes | None:
+        """Return the next frame once the account's rate allows it."""
+        if (frame := await self._stream.receive()) is not None:
+            await self._charge(frame)
+        return frame
+
+    async def close(self) -> None:
+        """Close the stream."""
+        await self._stream.close()
+
+    async def _charge(self, frame: bytes) -> None:
+        size_bytes = max(len(frame), node_limits.MIN_READ_BYTES)
+        wait_s = self._pacer.reserve(self._account, self._env.now(), size_bytes)
+        if wait_s >= _MIN_PAUSE_S:
             await self._env.clock.sleep(wait_s)
 
 

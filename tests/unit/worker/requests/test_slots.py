@@ -13,8 +13,9 @@ from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.spec.service import HealthCheck
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.pacing import AgentTime, charge_output
-from skep.worker.requests import exec
+from skep.worker.requests import exec, logs
 from tests.support.simulated import in_simulation
+from tests.unit.manager.api.logs import test_service as log_tests
 from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Harness, run_scenario
 
 DORA, EVE = Principal(user="dora"), Principal(user="eve")
@@ -74,3 +75,45 @@ def test_checks_starts_and_output_are_paced_per_account() -> None:
             assert charge_output(1) == pytest.approx(pause_s)
 
     in_simulation(body)
+
+
+@pytest.mark.parametrize(("principal", "is_paced"), [(DORA, True), (CLUSTER_PRINCIPAL, False)])
+def test_exec_bandwidth_is_limited(
+    monkeypatch: pytest.MonkeyPatch, principal: Principal, is_paced: bool
+) -> None:
+    monkeypatch.setattr(exec, "STREAM_BYTES_PER_S", node_limits.MIN_READ_BYTES)
+
+    async def body(harness: Harness) -> None:
+        start = harness.runner.start
+        monkeypatch.setattr(
+            harness.runner, "start", lambda at, job: start(at, replace(job, principal=principal))
+        )
+        async with connect([M1], env=harness.env) as cluster:
+            spec = ExecSpec(argv=("echo",), has_input=True)
+            session = await cluster.tasks.start_exec("t1", spec)
+            started_at = harness.env.now()
+            for _ in range(6):
+                await session.send(b"here")
+                assert await session.receive() is not None
+            assert (harness.env.now() - started_at > 6) == is_paced
+            await session.close()
+
+    run_scenario(body)
+
+
+@pytest.mark.parametrize(("principal", "is_paced"), [(DORA, True), (CLUSTER_PRINCIPAL, False)])
+def test_log_bandwidth_is_limited(
+    monkeypatch: pytest.MonkeyPatch, principal: Principal, is_paced: bool
+) -> None:
+    monkeypatch.setattr(logs, "OUTPUT_BYTES_PER_S", node_limits.MIN_READ_BYTES)
+    monkeypatch.setattr("skep.manager.api.logs.service.caller_principal", lambda _: principal)
+
+    async def body(harness: log_tests.Harness) -> None:
+        started_at = harness.env.now()
+        for _ in range(4):
+            lines: list[str] = []
+            await harness.read(lines)
+            assert sorted(lines) == ["first of w1", "first of w2"]
+        assert (harness.env.now() - started_at > 6) == is_paced
+
+    log_tests.run_scenario(body, range(1))
