@@ -112,7 +112,10 @@ class PushProxy:
             stream_id=self.env.ids.new_id(),
             principal=caller_principal(current_caller.get()),
             push=PushJob(
-                name=request.name, readable=registry.reusable_digests(view, user, node.id)
+                name=request.name,
+                readable=registry.reusable_digests(view, user, node.id),
+                user="" if user is None else user.id,
+                limit_bytes=0 if user is None else user.quota.disk_bytes,
             ),
         )
         log.info("push=%s image=%s node=%s", message.stream_id, request.name, node.name)

@@ -34,6 +34,10 @@ class PushJob(Struct, frozen=True, kw_only=True):
     """Digests of the existing images from which the new image may reuse blobs."""
     allow_reads: bool = False
     """Whether `PushInput.read` is allowed. The leader sets it only for cluster backups."""
+    user: str = ""
+    """The deployer who is charged for the uploads, or "" if they have no limit."""
+    limit_bytes: int = 0
+    """How much that deployer may upload to the node per hour, in all pushes."""
 
 
 class BlobPart(Struct, frozen=True, kw_only=True):

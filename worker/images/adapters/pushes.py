@@ -22,12 +22,14 @@ from skep.domain.messages.images import (
     PushOutput,
     ReadBlobRequest,
 )
+from skep.domain.node_limits import PAGE_BYTES
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected
+from skep.explain.text import data_size
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.scoped import NoSpace, ScopedBlobs
-from skep.worker.images.adapters.store import BlobStore
+from skep.worker.images.adapters.store import UNUSED_S, BlobStore
 
 log = logging.getLogger(__name__)
 
@@ -43,20 +45,38 @@ class PushServer:
         self._env = env
         self._store = store
         self._work = work
+        # By user: when the current period started, and the bytes that were uploaded in it.
+        self._uploaded: dict[str, tuple[float, int]] = {}
 
     async def serve(self, job: PushJob, inputs: AsyncIterator[PushInput], respond: Respond) -> None:
         """Serve one push until its client closes it."""
         push = _Push(self._store, job, self._env.ids.new_id())
         try:
             async for request in inputs:
-                output = await self._handle(push, request)
+                output = await self._handle(job, push, request)
                 if output is not None:
                     await respond(replace(output, number=request.number))
         finally:
             await self._work.in_thread(push.close)
 
-    async def _handle(self, push: _Push, request: PushInput) -> PushOutput | None:
+    def _charge(self, job: PushJob, size_bytes: int) -> None:
+        """Charge for uploaded data, which stays for `UNUSED_S` even if the push never finishes."""
+        now = self._env.now()
+        started_at, total = self._uploaded.get(job.user, (now, 0))
+        if now >= started_at + UNUSED_S:
+            started_at, total = now, 0
+        if total + size_bytes > job.limit_bytes:
+            raise Rejected(
+                f"deployer {job.user} can upload {data_size(job.limit_bytes)} per hour to node "
+                f"{self._env.node}; an admin can change the limit: skep user limit {job.user} "
+                "--disk N"
+            )
+        self._uploaded[job.user] = started_at, total + size_bytes
+
+    async def _handle(self, job: PushJob, push: _Push, request: PushInput) -> PushOutput | None:
         try:
+            if job.user and (content := request.part or request.manifest):
+                self._charge(job, max(len(content.data), PAGE_BYTES))
             return await self._work.in_thread(push.handle, request)
         except Rejected as error:
             return PushOutput(problem=str(error))

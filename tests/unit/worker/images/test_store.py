@@ -207,3 +207,27 @@ def test_a_stored_invalid_blob_is_ignored_and_logged(
     assert store.image(valid.digest) == (valid,)
     assert "invalid blobs" in caplog.text
     assert store.clean((valid.digest, "../marker"), unused_s=-1.0) == 0
+
+
+def test_unfinished_pushes_are_limited_per_user_and_hour(store: BlobStore) -> None:
+    async def test() -> None:
+        env = real_env("w1", mock.Mock(), mock.Mock(spec=RealDisk))
+        work, clock = BackgroundWork(env, "test", 1), mock.Mock(return_value=0.0)
+        server = PushServer(mock.Mock(ids=env.ids, node="w1", now=clock), store, work)
+
+        async def is_accepted(user: str) -> bool:
+            async def requests() -> AsyncIterator[PushInput]:
+                yield PushInput(part=BlobPart(upload="u", data=bytes(5000)))
+
+            respond = mock.AsyncMock()
+            job = PushJob(name="shop/web", user=user, limit_bytes=8000)
+            await server.serve(job, requests(), respond)
+            return not any("--disk N" in call.args[0].problem for call in respond.await_args_list)
+
+        users = ("dora", "dora", "eve", "", "")
+        assert [await is_accepted(user) for user in users] == [True, False, True, True, True]
+        clock.return_value = 3600.0
+        assert await is_accepted("dora")
+        await work.close(0.0)
+
+    asyncio.run(test())
