@@ -53,7 +53,7 @@ class Bound(enum.Enum):
     SPEC = "only the spec's own size and its lists, which `spec_limits` limits over all tasks"
     CGROUP = "the task's own cgroup, like the memory of its processes"
     PULL = "the size and speed limits of a pull, and the cleanup of unused images"
-    STORE = "the number of backups that a deployer may retain, and the disk reserve of a store"
+    STORE = "the number of backups that a deployer may retain, and a node store's limit per stack"
     RECLAIMED = "finished tasks are removed under disk pressure"
     PARTS = "a container of fields or jobs that are classified separately"
     CLUSTER = "no deployer or preview can set or request it"

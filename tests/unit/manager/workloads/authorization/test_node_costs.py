@@ -199,7 +199,7 @@ def test_preview_does_not_take_the_agent_time_of_its_production(
     async def body(api: QuotaApi) -> None:
         await set_quota(api)
         await deploy_service(api, "dora", spec("shop_web"))
-        await deploy_service(api, "dora", spec("shop-pr1_web"), **PREVIEW)
+        await deploy_service(api, "dora", spec("shop-pr1_web"), 1, **PREVIEW)
         view, pacer = api.store.tables, Pacer(1)
         production, preview = (
             account_of(revision_principal(view, row)) for row in view.all(Revision)
