@@ -34,7 +34,7 @@ OUTPUT_BYTES_PER_S = 8 << 20
 """Output of checks and hooks that the agent reads per account. Logs have a separate limit of the
 same size.
 """
-STREAM_BYTES_PER_S = 32 << 20
+STREAM_BYTES_PER_S = 16 << 20
 """Input and output of exec sessions, attached runs, copies and port forwards per account."""
 MIN_READ_BYTES = 4 << 10
 """What a short read or frame counts as."""
