@@ -605,19 +605,20 @@ async def write_files(
 ) -> StackSpec:
     """Create a stack's configs and secrets, and return the spec with their assigned names.
 
-    Configs and secrets that end up unused are garbage-collected later.
+    The spec also has their IDs, because another user could give a name to other content before the
+    deploy. Configs and secrets that end up unused are garbage-collected later.
     """
     config_client, secret_client = Configs(caller), Secrets(caller)
-    config_names: dict[str, str] = {}
+    config_names: dict[str, tuple[str, str]] = {}
     for index, config in enumerate(configs):
         with _errors_at("configs", index):
             view = await config_client.create(config, stack=spec.name, versioned=True)
-        config_names[config.name] = view.config.name
-    secret_names: dict[str, str] = {}
+        config_names[config.name] = view.config.name, view.config.id
+    secret_names: dict[str, tuple[str, str]] = {}
     for index, secret in enumerate(secrets):
         with _errors_at("secrets", index):
             created = await secret_client.create(secret, stack=spec.name, versioned=True)
-        secret_names[secret.name] = created.name
+        secret_names[secret.name] = created.name, created.id
 
     def with_new_names(service: ServiceSpec) -> ServiceSpec:
         run = replace(
@@ -643,9 +644,10 @@ def _errors_at(kind: str, index: int) -> Iterator[None]:
         raise type(error)(message, error.details | {"field": field}) from None
 
 
-def _rename_reference(reference: FileReference, names: dict[str, str]) -> FileReference:
-    """Return the reference with its assigned name, keeping the target path unchanged."""
-    name = names.get(reference.name, reference.name)
+def _rename_reference(reference: FileReference, names: dict[str, tuple[str, str]]) -> FileReference:
+    """Return the reference with its assigned name and ID, keeping the target path unchanged."""
+    name, id_ = names.get(reference.name, (reference.name, reference.id))
+    reference = replace(reference, id=id_)
     return (
         reference
         if name == reference.name

@@ -1,8 +1,8 @@
 """Bundles: the format in which a file or directory of a project travels to the nodes.
 
 A bundle is a digest of the content and its expanded size, followed by a compressed list of entries.
-It is stored in secrets, so managers can compare and measure content without unpacking it, and users
-cannot see the digest. Nodes reject a bundle that is larger than it declares.
+It is stored in secrets, so users cannot see the digest. The header lets managers find and measure
+content without unpacking it, but it is only the uploader's claim until `unpack` has verified it.
 Unlike tar, the format cannot express hard links, devices or absolute paths.
 """
 
@@ -71,6 +71,12 @@ def compute_digest(entries: Sequence[Entry]) -> bytes:
     return digest.digest()
 
 
+def compute_seed_digest(entries: Sequence[Entry]) -> bytes:
+    """Return the digest of the owners and permissions of entries, which only a seed preserves."""
+    attributes = [(entry.mode, entry.uid, entry.gid) for entry in entries]
+    return hashlib.sha256(msgspec.msgpack.encode(attributes)).digest()
+
+
 def pack(entries: Sequence[Entry]) -> bytes:
     """Return the bundle of these entries. Each directory must precede its children."""
     size = measure_expanded_bytes(entries).to_bytes(_SIZE_BYTES)
@@ -105,6 +111,7 @@ def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
     state = LocalPathState.CONTENT if is_file or len(entries) > 1 else LocalPathState.EMPTY
     bundle = pack(entries)
     local = LocalPath(path=path, state=state, is_file=is_file, digest=bundle[:DIGEST_BYTES])
+    local = replace(local, seed_digest=compute_seed_digest(entries))
     try:
         check_limits(len(entries), sum(len(entry.data) for entry in entries))
     except Rejected as error:
@@ -131,20 +138,22 @@ def unpack(bundle: bytes) -> list[Entry]:
     therefore never follows a link or leaves the root.
 
     Raises:
-        Rejected: The bundle is corrupt, or exceeds a limit or its declared size.
+        Rejected: The bundle is corrupt, exceeds a limit, or does not match its header.
     """
     declared = read_expanded_bytes(bundle)
     # An encoded entry is smaller than an expanded entry. To zlib, a limit of 0 means no limit.
     limit = min(declared + 1, _ENCODED_LIMIT_BYTES)
+    stream = zlib.decompressobj()
     try:
-        encoded = zlib.decompressobj().decompress(bundle[_HEADER_BYTES:], limit)
+        encoded = stream.decompress(bundle[_HEADER_BYTES:], limit)
         # Decoding millions of entries just to count them would stall the agent.
         is_long = encoded.startswith(_ARRAY_32)
         entries = [] if is_long else msgspec.msgpack.decode(encoded, type=list[Entry])
     except (zlib.error, msgspec.DecodeError, RecursionError):
         entries = []
-    is_bounded = 0 < len(entries) <= ENTRIES_LIMIT and measure_expanded_bytes(entries) <= declared
-    if not (is_bounded and _is_tree(entries)):
+    is_bounded = 0 < len(entries) <= ENTRIES_LIMIT and measure_expanded_bytes(entries) == declared
+    is_valid = is_bounded and stream.eof and not stream.unused_data and _is_tree(entries)
+    if not is_valid or compute_digest(entries) != bundle[:DIGEST_BYTES]:
         raise Rejected("the uploaded content is corrupt; deploy the stack again")
     return entries
 

@@ -16,6 +16,7 @@ from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster
+from skep.domain.spec.service import StackSpec
 from skep.errors import Retryable
 from skep.explain.recovery import describe_unknown
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
@@ -24,12 +25,14 @@ from skep.manager.database.store.core.authors import caller_principal, is_limite
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.images.core.digests import specs_of
+from skep.manager.workloads.stacks.core import stored_content
 from skep.manager.workloads.stacks.core.adoption import volumes_to_probe
 from skep.manager.workloads.stacks.core.path_survey import (
     PathSurvey,
     can_probe,
     paths_to_probe,
 )
+from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -40,16 +43,19 @@ T = TypeVar("T")
 PROBE_DEADLINE_S = 2.5
 # A node takes about a second to reconnect after its session closes or the leader changes.
 RETRY_INTERVAL_S = 0.1
+# Bounds the cache of verified bundles to a few MiB. A bundle that has been evicted is read again.
+VERIFIED_LIMIT = 4096
 
 
 class PathProber:
-    """Queries all nodes for the host paths and the volumes in a request."""
+    """Queries all nodes for the host paths and volumes in a request, and verifies its bundles."""
 
     def __init__(self, env: Env, store: Store, leader: LeaderClient, meter: UserMeter) -> None:
         self._env = env
         self._store = store
         self._leader = leader
         self._meter = meter
+        self._verified: dict[PartIds, Digests | None] = {}
 
     async def survey_during(
         self, work: Awaitable[T], request: Struct, caller: Caller | None
@@ -108,7 +114,29 @@ class PathProber:
                     volumes[node.id, engine] = [copy for copy in copies if copy.engine == engine]
             if can_probe(node):
                 statuses[node.id] = dict(zip(paths, response.statuses, strict=False))
-        return PathSurvey(statuses, is_allowed, names, volumes)
+        bundles = (
+            await self._verify(request.spec, caller)
+            if isinstance(request, DeployStackRequest)
+            else {}
+        )
+        return PathSurvey(statuses, is_allowed, names, volumes, bundles)
+
+    async def _verify(
+        self, spec: StackSpec, caller: Caller | None
+    ) -> dict[PartIds, Digests | None]:
+        """Verify the bundles that a deploy may use, and let other work run between them."""
+        with self._meter.time(caller):
+            candidates = list(stored_content.list_candidates(self._store.tables, spec))
+        results = {}
+        for parts in candidates:
+            if (key := stored_content.identify(parts)) not in self._verified:
+                await self._env.clock.sleep(0)
+                if len(self._verified) >= VERIFIED_LIMIT:
+                    del self._verified[next(iter(self._verified))]
+                with self._meter.time(caller):
+                    self._verified[key] = stored_content.verify(parts)
+            results[key] = self._verified[key]
+        return results
 
     async def _query(self, nodes: list[Node], message: PathRequest) -> dict[NodeId, PathResponse]:
         """Return the responses of the nodes that respond in time."""

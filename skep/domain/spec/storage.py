@@ -146,6 +146,8 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     is_file: bool = False
     digest: Confidential[bytes] = b""
     """Identifies the content (see `skep.domain.bundles`). Managers never store it in a spec."""
+    seed_digest: Confidential[bytes] = b""
+    """Identifies the owners and permissions of the content, which `digest` omits."""
     expanded_bytes: int = 0
     """The space that the content takes on a node. It counts only in a plan, before the upload."""
     problem: str = ""
@@ -161,7 +163,7 @@ class LocalPath(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""
-        return redacted_repr(replace(self, digest=b""), "bundle")
+        return redacted_repr(replace(self, digest=b"", seed_digest=b""), "bundle")
 
 
 def content_of(mounts: Iterable[Mount]) -> tuple[FileReference, ...]:

@@ -109,7 +109,8 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "ConfigSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "SecretSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "LocalPath": {
-        B.SPEC: "path state is_file digest expanded_bytes problem parts bundle identity",
+        B.SPEC: """path state is_file digest seed_digest expanded_bytes problem parts bundle
+            identity""",
     },
     "ContainerSpec": {
         B.PARTS: "ulimits devices device_requests block_limits",

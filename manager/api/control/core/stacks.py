@@ -89,7 +89,7 @@ def deploy_stack(
 
     With `is_plan`, the content of the project directory does not have to be uploaded yet.
     """
-    selected = {spec.name for spec in request.spec.services}
+    selected, paths = {spec.name for spec in request.spec.services}, request.spec.local_paths
     request = replace(request, spec=partial_deploy.whole_spec(tx, request))
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
@@ -97,7 +97,7 @@ def deploy_stack(
     request = replace(request, spec=replace(request.spec, created_paths=()))
     check_git_commit(request.git_commit)
     resolved, mounts = project_mounts.resolve_mounts(
-        tx, request.spec, in_place=host_paths.in_place, is_plan=is_plan
+        tx, request.spec, survey, in_place=host_paths.in_place, is_plan=is_plan
     )
     request = replace(request, spec=resolved)
     request, preview_notes = previews.isolate(tx, request)
@@ -118,8 +118,7 @@ def deploy_stack(
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
     names = tuple(sorted(service.name for service in orphans))
-    steps = _step_job_names(old)
-    removed = tuple(name for name in names if request.prune or name in steps)
+    removed = names if request.prune else tuple(sorted(_step_job_names(old) & set(names)))
     written = {at: s for at, s in specs.items() if s.name in selected or not request.partial}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
@@ -139,6 +138,7 @@ def deploy_stack(
     writer = _ServiceWriter(tx, stack, request, new_id)
     for field, spec in written.items():
         writer.write(spec, field)
+    project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
     if is_changed or writer.before or removed or _is_unfinished(stack):
         stack = _start_update(tx, stack, request, writer.before, removed)
     data_notes += check_other_writers(

@@ -14,6 +14,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.filters import TaskRequirements, incompatibility
+from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
 
 _UNKNOWN = PathStatus()
 _ANY_TASK = Task(id=TaskId(""), service_id=ServiceId(""), service_name="", revision=0, slot=0)
@@ -31,6 +32,8 @@ class PathSurvey:
     """The volumes that the nodes were asked for."""
     volumes: Mapping[tuple[NodeId, str], Sequence[LocalCopy]] = field(default_factory=dict)
     """The copies of these volumes, for each node and engine that responded."""
+    bundles: Mapping[PartIds, Digests | None] = field(default_factory=dict)
+    """The stored bundles that have been verified, so that the transaction need not unpack them."""
 
     def status(self, node_id: NodeId, path: str) -> PathStatus:
         """Return the status of a path on a node, which is unknown if it was not reported."""

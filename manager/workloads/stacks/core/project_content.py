@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property
 
-from skep.domain import bundles
 from skep.domain.messages.control import MountOutcome
 from skep.domain.project import display
 from skep.domain.rows.objects import Secret, Volume
@@ -13,8 +13,10 @@ from skep.domain.spec.storage import FileReference, LocalPath, LocalPathState, M
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.stacks.core import stored_content
 from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
 from skep.manager.workloads.stacks.core.project_support import can_seed
+from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
 
 Content = tuple[FileReference, ...]
 
@@ -31,10 +33,20 @@ _UNAVAILABLE = {
 class Contents:
     """The content of the project paths in one deploy request.
 
-    Methods raise CallError if content is needed but unavailable.
+    Methods raise CallError if content is needed but unavailable. `verified` holds the results of
+    `stored_content.verify` that are already known.
     """
 
-    def __init__(self, view: View, spec: StackSpec, layout: Layout, *, is_plan: bool) -> None:
+    def __init__(
+        self,
+        view: View,
+        spec: StackSpec,
+        layout: Layout,
+        verified: Mapping[PartIds, Digests | None],
+        *,
+        is_plan: bool,
+    ) -> None:
+        self._verified = dict(verified)
         self._view = view
         self._spec = spec
         self._layout = layout
@@ -59,9 +71,15 @@ class Contents:
         contents = dict.fromkeys(mount.project.content for mount in mounts if mount.project)
         return [uses for uses in contents if all(self._view.get(Secret, use.id) for use in uses)]
 
-    def _matches(self, content: Content, local: LocalPath) -> bool:
-        first = self._view.get(Secret, content[0].id) if content and content[0].id else None
-        return first is not None and first.spec.data[: bundles.DIGEST_BYTES] == local.digest
+    def _matches(self, content: Content, local: LocalPath, *, is_seed: bool = False) -> bool:
+        """Return whether a bundle has a path's content and, for a new seed, its permissions."""
+        parts = stored_content.find_parts(self._view, content)
+        if stored_content.read_claim(parts) != local.digest:
+            return False
+        if (key := stored_content.identify(parts)) not in self._verified:
+            self._verified[key] = stored_content.verify(parts)
+        digests = self._verified[key]
+        return digests is not None and (not is_seed or digests.seed == local.seed_digest)
 
     def ship(self, path: str) -> tuple[bool, Content]:
         """Return whether a read-only copy is a file, and its content."""
@@ -127,13 +145,18 @@ class Contents:
         """Return the secrets that hold the local content of a path."""
         if local.problem:
             raise self._error(local.path, local.problem)
+        is_seed = kind is MountKind.VOLUME
         for content in self._list_stored(kind, local.path):
-            if self._matches(content, local):
+            if self._matches(content, local, is_seed=is_seed):
                 return content
         if not local.parts and not self._is_plan:
             raise self._error(local.path, "has not been uploaded; deploy the stack again")
+        uploaded = tuple(FileReference(name=name) for name in local.parts)
+        # Another user can replace a secret between the upload and the deploy.
+        if uploaded and not self._matches(uploaded, local, is_seed=is_seed):
+            raise self._error(local.path, "differs from its upload; deploy the stack again")
         self._uploads.add(local.path)
-        return tuple(FileReference(name=name) for name in local.parts)
+        return uploaded
 
     def is_file(self, path: str) -> bool:
         """Return whether a path in a volume is a file. A deployed path keeps its type."""
@@ -172,6 +195,10 @@ class Contents:
         summary = f"read-only copy, shipped to the nodes{' (changed)' if is_changed else ''}"
         if is_changed and local.state is LocalPathState.EMPTY:
             return summary, "is now empty, so its tasks get an empty directory"
+        if local.state is LocalPathState.UNKNOWN and stored:
+            parts = stored_content.find_parts(self._view, stored[0])
+            if owner := next((part.owner for part in parts if part.owner), ""):
+                return summary, f"was not uploaded, so it keeps the content from deployer {owner}"
         return summary, ""
 
     def _describe_bind(self, path: str, source: str) -> tuple[str, str]:

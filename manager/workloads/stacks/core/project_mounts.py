@@ -11,7 +11,7 @@ This is the only place that makes this decision. In order of precedence, a path 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from skep.domain.base import VolumeId, replace
 from skep.domain.checks.container import file_target
@@ -19,13 +19,18 @@ from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import MountOutcome
 from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, display, lineage, volume_name
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.storage import BIND, LocalPathState, Mount, MountKind, ProjectMount
+from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path, storage_of
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.authorization.core.permissions import is_admin_service
+from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.stacks.core.project_content import Contents
 from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
 from skep.manager.workloads.stacks.core.project_support import check_support
@@ -45,13 +50,19 @@ def find_undecided(view: View, spec: StackSpec) -> list[Mount]:
 
 
 def resolve_mounts(
-    view: View, spec: StackSpec, *, in_place: Collection[str] = (), is_plan: bool = False
+    view: View,
+    spec: StackSpec,
+    survey: PathSurvey = NO_SURVEY,
+    *,
+    in_place: Collection[str] = (),
+    is_plan: bool = False,
 ) -> tuple[StackSpec, tuple[MountOutcome, ...]]:
     """Give each project mount of a stack its kind.
 
     Args:
         view: The cluster state.
         spec: The requested spec, which has been validated.
+        survey: Provides the bundles that have already been verified.
         in_place: The client's absolute paths that stay bind mounts, unless they already have
             another kind.
         is_plan: Accept content that has not been uploaded yet.
@@ -65,7 +76,7 @@ def resolve_mounts(
     """
     if not spec.local_paths:
         return spec, ()
-    resolver = _Resolver(view, spec, in_place, is_plan=is_plan)
+    resolver = _Resolver(view, spec, survey, in_place, is_plan=is_plan)
     spec = replace(spec, services=tuple(map(resolver.resolve, spec.services)), local_paths=())
     check_stack(spec)
     check_support(view, spec)
@@ -76,11 +87,17 @@ class _Resolver:
     """Resolves the mounts of one deploy request."""
 
     def __init__(
-        self, view: View, spec: StackSpec, in_place: Collection[str], *, is_plan: bool
+        self,
+        view: View,
+        spec: StackSpec,
+        survey: PathSurvey,
+        in_place: Collection[str],
+        *,
+        is_plan: bool,
     ) -> None:
         self._layout = layout = Layout(view, spec)
         self._locals = {local.path: local for local in spec.local_paths}
-        self._contents = Contents(view, spec, layout, is_plan=is_plan)
+        self._contents = Contents(view, spec, layout, survey.bundles, is_plan=is_plan)
         # Ancestors come first, so that their descendants join them.
         for path in sorted(layout.requested, key=lambda path: len(list(lineage(path)))):
             local, source = self._locals[path], layout.requested[path][0].source
@@ -164,6 +181,43 @@ class _Resolver:
     def describe(self) -> tuple[MountOutcome, ...]:
         """Return the outcome for each path, after all services have been resolved."""
         return tuple(map(self._contents.describe, sorted(self._layout.requested)))
+
+
+def check_read_only_paths(
+    tx: Transaction, stack: Stack, specs: Iterable[ServiceSpec], paths: Iterable[LocalPath]
+) -> None:
+    """Raise CallError if an admin's service would get a deployer's files in place of local files.
+
+    A path stays in a volume once any deploy has mounted it writable, which the author of a file
+    that only reads the path does not expect. Call this after `specs` have been written.
+    """
+    shipped = {local.path for local in paths if local.state is LocalPathState.CONTENT}
+    if not shipped or is_limited(tx.caller):
+        return
+    mounts = [(spec.name, mount) for spec in specs for mount in spec.task.run.mounts]
+    written = {mount.source for _, mount in mounts if not mount.is_read_only}
+    has_deployers = any(
+        user.role is UserRole.DEPLOYER and user.covers(stack.name) for user in tx.all(User)
+    )
+    for name, mount in mounts:
+        if mount.project is None or mount.kind is not MountKind.VOLUME or mount.source in written:
+            continue
+        row, old = tx.base.named(Volume, mount.source), tx.base.named(Service, name)
+        is_shared = has_deployers or (row is not None and bool(row.owner))
+        if not (is_shared and (mount.project.path in shipped or mount.project.is_implied)):
+            continue
+        is_kept = old is not None and any(
+            m.source == mount.source for m in old.spec.task.run.mounts
+        )
+        if old is not None and is_kept and is_admin_service(tx.base, old):
+            continue
+        if (service := tx.named(Service, name)) is not None and is_admin_service(tx, service):
+            raise failed_precondition(
+                f"service {name!r} has privileges that only admins can grant, but would read "
+                f"{display(mount.project.path)} from volume {mount.source!r}, which deployers can "
+                "write to, instead of the local files; rename the path, remove that volume or, to "
+                "use its data, deploy a service that mounts the path without ':ro'"
+            )
 
 
 def record_roots(tx: Transaction, spec: StackSpec, new_id: Callable[[], str]) -> None:

@@ -1,0 +1,75 @@
+"""Verifies the stored bundles that a deploy may use.
+
+Any deployer of a stack can store any bytes under any digest or name, and another user's deploy may
+give them to a service with more privileges. A deploy therefore compares only what a manager has
+computed from the content itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from skep.domain import bundles
+from skep.domain.rows.objects import Secret, Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import StackSpec
+from skep.domain.spec.storage import FileReference
+from skep.errors import Rejected
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+PartIds = tuple[str, ...]
+"""The IDs of the secrets that hold a bundle. Their data never changes."""
+
+
+class Digests(NamedTuple):
+    """The verified counterparts of `LocalPath.digest` and `LocalPath.seed_digest`."""
+
+    content: bytes
+    seed: bytes
+
+
+def find_parts(view: View, content: Iterable[FileReference]) -> list[Secret]:
+    """Return the secrets of a bundle, by ID or else by name, or [] if one is missing."""
+    rows = [view.get(Secret, use.id) if use.id else view.named(Secret, use.name) for use in content]
+    parts = [row for row in rows if row is not None]
+    return parts if len(parts) == len(rows) <= bundles.PARTS_LIMIT else []
+
+
+def read_claim(parts: list[Secret]) -> bytes | None:
+    """Return the digest that a bundle claims to have, or None if it has no parts."""
+    return parts[0].spec.data[: bundles.DIGEST_BYTES] if parts else None
+
+
+def identify(parts: list[Secret]) -> PartIds:
+    """Return the key under which the digests of a bundle can be cached."""
+    return tuple(part.id for part in parts)
+
+
+def verify(parts: list[Secret]) -> Digests | None:
+    """Unpack a bundle and return its digests, or None if it is corrupt or forged."""
+    bundle = b"".join(part.spec.data for part in parts)
+    try:
+        entries = bundles.unpack(bundle)
+    except Rejected:
+        return None
+    return Digests(bundle[: bundles.DIGEST_BYTES], bundles.compute_seed_digest(entries))
+
+
+def list_candidates(view: View, spec: StackSpec) -> Iterator[list[Secret]]:
+    """Yield the uploaded and deployed bundles that claim to have the content of a local path."""
+    digests = {local.digest for local in spec.local_paths if local.digest}
+    contents = [
+        tuple(FileReference(name=name) for name in local.parts) for local in spec.local_paths
+    ]
+    if digests and (stack := view.named(Stack, spec.name)) is not None:
+        specs = [row.spec for row in view.all(Service) if row.stack_id == stack.id]
+        specs += (service for row in revisions_of(view, stack) for service in row.spec.services)
+        for mount in (mount for service in specs for mount in service.task.run.mounts):
+            if mount.project is not None:
+                contents += (mount.project.content, mount.project.subpath_content)
+    for content in dict.fromkeys(contents):
+        parts = find_parts(view, content)
+        if read_claim(parts) in digests:
+            yield parts
