@@ -37,7 +37,7 @@ from skep.worker.engine.docker.adapters.project import ProjectMounter
 from skep.worker.engine.docker.adapters.router import confine_router
 from skep.worker.engine.docker.adapters.start_check import can_check_start, check_start
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
-from skep.worker.engine.docker.adapters.volumes import ensure_volumes
+from skep.worker.engine.docker.adapters.volumes import check_definitions, ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
     anonymous_targets,
     generated_volumes,
@@ -223,16 +223,16 @@ class Preparer:
             await self.work.in_thread(check_bind_sources, run.mounts)
         await self.preflight.check(run, body, record, capabilities)
         # Creating a container already copies the image's files into empty volumes.
-        checked = () if creation.assignment.principal.is_admin else run.mounts
+        check = check_definitions if creation.assignment.principal.is_admin else ensure_volumes
         try:
-            await ensure_volumes(self.api, checked)
+            await check(self.api, run.mounts)
             for volume in capabilities.volumes_to_create(body):
                 await self.api.post(ApiPath("volumes", "create"), volume)
             container_id = await self._create(record.name, body, record, capabilities)
             record = replace(record, container_id=container_id)
             # Check again, because the volumes could have been replaced before the container
             # referenced them.
-            await ensure_volumes(self.api, checked)
+            await check(self.api, run.mounts)
             if anonymous_targets(run.mounts, creation.image.volumes):
                 details = await self.api.inspect(container_id)
                 record = replace(record, volumes=generated_volumes(details or {}))

@@ -18,6 +18,7 @@ from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
+    changes_access,
     find_node_access,
     has_other_storage,
     is_storage_volume,
@@ -95,6 +96,24 @@ def check_tmpfs_size(existing: Mount, declared: Mount) -> None:
             "which cannot be changed; declare that size in its driver_opts, or use a different "
             "volume name"
         )
+
+
+async def check_definitions(api: DockerApi, mounts: Iterable[Mount]) -> None:
+    """Check the volumes that an admin's task defines, which the engine would reuse regardless.
+
+    Raises:
+        Rejected: See `changes_access`.
+        Retryable: The engine does not respond.
+    """
+    for mount in mounts:
+        is_defined = mount.kind is MountKind.VOLUME and bool(mount.driver or mount.driver_options)
+        if is_defined and VOLUME_NAME.fullmatch(mount.source):
+            existing = await inspect_volume(api, mount.source)
+            if existing is not None and changes_access(existing, mount):
+                raise Rejected(
+                    f"volume {mount.source} exists on this node with another driver, type or "
+                    "device than in its definition; use a different volume name"
+                )
 
 
 async def check_container(api: DockerApi, container_id: str) -> None:

@@ -150,6 +150,17 @@ def has_other_storage(existing: Mount, declared: Mount) -> bool:
     return any(get_device(declared)) and get_device(existing) != get_device(declared)
 
 
+def changes_access(existing: Mount, declared: Mount) -> bool:
+    """Return whether a mount defines other storage than it would get, and only one is admin-only.
+
+    A deployer may have created `existing`. In the opposite case, managers would mistake the
+    service for one that deployers may change.
+    """
+    has_other_driver = declared.driver not in ("", LOCAL) and existing.driver == LOCAL
+    is_different = has_other_driver or has_other_storage(existing, declared)
+    return is_different and bool(find_unsafe_mount(declared)) != bool(find_node_access(existing))
+
+
 def is_storage_volume(existing: Mount) -> bool:
     """Return whether an engine volume was created by `to_engine_volume`, based on its name."""
     options = dict(existing.driver_options)

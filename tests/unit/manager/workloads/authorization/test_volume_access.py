@@ -32,6 +32,7 @@ from skep.manager.workloads.resources.core.volume_access import rejection_reason
 from skep.manager.workloads.resources.core.volumes import remove_volume
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
+    changes_access,
     find_node_access,
     has_other_storage,
     is_storage_volume,
@@ -248,3 +249,13 @@ def remove_with_revisions(tx: Transaction, name: str) -> None:
     for revision in tuple(tx.revisions_of(service.id)):
         tx.remove(Revision, revision.id)
     tx.remove(Service, service.id)
+
+
+def test_an_admins_definition_does_not_get_a_volume_with_other_access() -> None:
+    plain, bound, memory = (volume(driver="local", driver_options=o) for o in ((), BIND, MEMORY))
+    assert changes_access(plain, bound)
+    assert changes_access(memory, volume(driver="plugin"))
+    assert changes_access(bound, memory)
+    assert not changes_access(bound, bound)
+    assert not changes_access(bound, plain)
+    assert not changes_access(plain, memory)
