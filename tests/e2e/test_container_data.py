@@ -15,12 +15,11 @@ from pathlib import Path
 import pytest
 
 from skep.cli.context import userfile
-from skep.client import sync
+from skep.client import PermissionDenied, sync
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.hooks import Hook
-from skep.domain.spec.service import ServiceSpec
-from skep.domain.tasktext import reveal
+from skep.domain.spec.service import Port, ServiceSpec
 from skep.identity import certificates
 from tests.support.commands import Commands
 from tests.support.dockerd import Dockerd, busybox_files, dockerd
@@ -280,7 +279,8 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
     )
     variables = {"SKEP_ADDRESS": ",".join(addresses), "SKEP_IDENTITY": str(identity)}
     as_anna = Commands(site.cluster.environ | variables).run
-    rejection = "volume own_host exists on this node with"
+    # The node has reported what backs the volume.
+    rejection = "only admins may use"
     assert rejection in as_anna("exec", "own_agent.1", "--", "touch", "/data/marker").stderr
     archive = site.directory / "own.tar"
     assert rejection in as_anna("volume", "export", "own_host", str(archive)).stderr
@@ -288,10 +288,6 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
 
     def with_run(**fields: object) -> ServiceSpec:
         return replace(admins, task=replace(admins.task, run=replace(admins.task.run, **fields)))
-
-    def errors(service: str) -> str:
-        tasks = site.cluster.sdk.tasks.list(service=service, all=True)
-        return " ".join(reveal(task.status.error) for task in tasks)
 
     touch = ("touch", "/data/marker")
     with sync.connect(addresses, identity=str(identity)) as anna:
@@ -304,12 +300,13 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
 
         admins = site.cluster.sdk.services.get("own_agent").service.spec
         hooked = with_run(pre_stop=(Hook(command=touch),), stop_grace_ns=5 * SECOND_NS)
-        anna.services.update("own_agent", hooked)
+        for changed in (hooked, replace(admins, ports=(Port(target=80),))):
+            with pytest.raises(PermissionDenied, match=rejection):
+                anna.services.update("own_agent", changed)
         assert as_anna("service", "scale", "own_agent=0").returncode == 0
         labels = (("com.docker.stack.namespace", "own"),)
-        anna.services.create(replace(with_run(args=touch), name="own_probe", labels=labels))
-        eventually(lambda: rejection in errors("own_probe"), WITHIN_S, "the task is rejected")
-        assert as_anna("service", "rm", "own_probe").returncode == 0
+        with pytest.raises(PermissionDenied, match=rejection):
+            anna.services.create(replace(with_run(args=touch), name="own_probe", labels=labels))
     assert [path.name for path in host.iterdir()] == ["canary"]
 
     assert as_anna("stack", "rm", "--volumes", "--force", "own").returncode == 0

@@ -8,11 +8,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from skep.domain.base import NodeId, replace
+from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.options.templates import may_expand_to
+from skep.domain.principal import ADMIN_ONLY
 from skep.domain.rows.copies import (
     CopyDecision,
     CopyState,
     ExpectedCopy,
     Handover,
+    LocalCopy,
     LossCause,
     RecordedCopy,
 )
@@ -20,6 +24,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, list_copies, normalize_path, storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -68,6 +73,21 @@ def with_new_copy(
     copy = RecordedCopy(node_id=node_id, engine=engine, is_adopted=is_adopted)
     volume = without_copies(volume, node_id)
     return replace(volume, copies=(*volume.copies, copy))
+
+
+def with_reported_backing(volume: Volume, copy: LocalCopy, specs: Iterable[ServiceSpec]) -> Volume:
+    """Restrict a volume if its copy is admin-only, and a spec that uses the copy does not show it.
+
+    Authorization reads only specs and rows, so this is how it learns what only the node knows.
+    """
+    is_hidden = copy.is_admin_only and any(
+        mount.kind is MountKind.VOLUME
+        and may_expand_to(mount.source, volume.name)
+        and not find_unsafe_mount(mount)
+        for spec in specs
+        for mount in spec.task.run.mounts
+    )
+    return replace(volume, restriction=ADMIN_ONLY) if is_hidden else volume
 
 
 def with_moved_copy(volume: Volume, source_id: NodeId, target_id: NodeId) -> Volume:

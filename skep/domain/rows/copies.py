@@ -55,6 +55,8 @@ class LocalCopy(Struct, frozen=True, kw_only=True):
     """Whether the copy is known to contain no files."""
     is_remote: bool = False
     """Whether the volume only refers to files on a server, which other nodes may refer to too."""
+    is_admin_only: bool = False
+    """Whether the volume has a driver or options that only admins may use."""
     is_adopted: bool = False
     """Whether a task found files here that neither Skep had created nor a deploy had seen."""
     foreign_user: str = ""

@@ -86,6 +86,8 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
     """Whether a plugin or a device holds the files, so that the volume is only a definition."""
     is_remote: bool = False
     """See `LocalCopy.is_remote`."""
+    is_admin_only: bool = False
+    """See `LocalCopy.is_admin_only`."""
     is_empty: bool = False
     foreign_user: str = ""
     is_unreadable: bool = False
@@ -234,6 +236,7 @@ def describe(
         id=marker.id if marker else "",
         is_empty=found.is_empty and not live_directory,
         is_remote=found.is_remote,
+        is_admin_only=found.is_admin_only,
         is_adopted=marker is not None and marker.is_adopted,
         foreign_user=found.foreign_user,
         directory=found.directory,

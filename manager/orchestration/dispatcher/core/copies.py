@@ -30,7 +30,12 @@ from skep.domain.spec.storage import LOCAL
 from skep.explain.text import printable
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.volumes.copies import find_copy, find_mounting_tasks, needs_data
+from skep.manager.orchestration.volumes.copies import (
+    find_copy,
+    find_mounting_tasks,
+    needs_data,
+    with_reported_backing,
+)
 from skep.manager.orchestration.volumes.survivors import is_candidate, with_used_survivors
 
 # These bound what one node can add to a volume's row.
@@ -79,6 +84,10 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
     volume = _with_survivor(view, node, disk, volume)
     found, record = disk.copies.get(volume.name), find_copy(volume, node.id, disk.engine)
     is_used = any(_is_on(disk, place) for place in volume.locations)
+    if found is not None and found.is_admin_only:
+        names = {place.service_name for place in volume.locations if _is_on(disk, place)}
+        services = filter(None, (view.named(Service, name) for name in names))
+        volume = with_reported_backing(volume, found, (service.spec for service in services))
     if record is None or record.state is CopyState.UNKNOWN:
         is_wrong = is_used and found is not None and found.id in volume.abandoned_copy_ids
     elif found is None and not record.id and (volume.is_bind or not is_new_report):

@@ -13,7 +13,7 @@ from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
-from skep.worker.engine.docker.core.mounts import as_mount, is_storage_volume
+from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_storage_volume
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy
@@ -126,5 +126,6 @@ def _describe(volume: Mapping[str, Any], users: Mapping[str, str]) -> FoundCopy:
         label_id=label_id,
         is_external=is_external,
         is_remote=not is_node_local(as_mount(volume)),
+        is_admin_only=bool(find_node_access(as_mount(volume))),
         foreign_user=users.get(volume["Name"], ""),
     )

@@ -20,7 +20,7 @@ from skep.explain.text import join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.volumes.copies import find_copy
+from skep.manager.orchestration.volumes.copies import find_copy, with_reported_backing
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.stacks.core.adoption.claims import (
     Claim,
@@ -229,7 +229,7 @@ class _Adopter:
     def _record(self, spec: ServiceSpec, assignments: Sequence[Assignment]) -> None:
         nodes: dict[str, list[NodeId]] = {}
         for item in assignments:
-            row = self._ensure_row(item.copy.name)
+            row = with_reported_backing(self._ensure_row(item.copy.name), item.copy, (spec,))
             self._tx.update(with_adopted(row, spec.name, item))
             nodes.setdefault(row.name, []).append(item.node_id)
         is_pinned = spec.mode.is_counted and any(item.slot is not None for item in assignments)

@@ -14,7 +14,7 @@ from skep.domain.messages.session import (
     VolumeDeleted,
     WorkerMessage,
 )
-from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.principal import ADMIN_ONLY, CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import CopyReport, ExpectedCopy, LocalCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus, Volume, VolumeLocation
@@ -80,6 +80,23 @@ def test_a_task_learns_its_copy_in_any_order(has_location: bool, is_report_first
             assert not expected_ids(stream)
             await report(stream, "x")
         assert expected_ids(stream) == ["x"]
+
+    with_setup(body)
+
+
+@pytest.mark.parametrize("is_used_here", [True, False])
+def test_a_node_can_restrict_only_a_volume_that_it_holds(is_used_here: bool) -> None:
+    async def body(setup: Setup) -> None:
+        stream = await connect(setup)
+        await place(setup, has_location=False)
+        location = PLACE if is_used_here else replace(PLACE, node_id=NodeId("w2"))
+        volume = Volume(id=VolumeId("v"), name="data", locations=(location,))
+        await setup.store.update(lambda tx: tx.create(volume))
+        copies = (LocalCopy(name="data", engine=ENGINE, id="x", is_admin_only=True),)
+        stream.deliver(WorkerMessage(copies=CopyReport(engine=ENGINE, copies=copies)))
+        await asyncio.sleep(0.1)
+        [stored] = setup.store.tables.all(Volume)
+        assert stored.restriction == (ADMIN_ONLY if is_used_here else None)
 
     with_setup(body)
 

@@ -87,7 +87,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "LocalCopy": {
         MATCHED: "name engine backup_ids",
         BOUNDED: "id foreign_user directory live_directory",
-        SCALAR: "is_empty is_live_empty is_remote is_adopted starts",
+        SCALAR: "is_empty is_live_empty is_remote is_admin_only is_adopted starts",
         NESTED: "last_writer handover",
     },
     "Handover": {SCALAR: "at_ns", BOUNDED: "node_name"},

@@ -22,7 +22,7 @@ from skep.domain.messages.files import (
 )
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
-from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.principal import ADMIN_ONLY, CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
@@ -541,3 +541,10 @@ def test_removing_a_volume_leaves_its_unknown_copies() -> None:
     cluster.report_unknown("n3")
     request = RemoveRequest(request_id="r", ref="shop_data")
     assert cluster.transact(lambda tx: remove_volume(tx, request)).nodes == ("n1",)
+
+
+def test_adopted_volume_is_restricted_if_only_its_node_knows_that_it_is_admin_only() -> None:
+    cluster = Cluster()
+    cluster.put("shop_data", "n2", is_admin_only=True)
+    cluster.apply(stack(service(deploy="replicas: 0"), data=EXTERNAL))
+    assert cluster.volume().restriction == ADMIN_ONLY
