@@ -13,6 +13,7 @@ from skep.cli.terminal.output import Progress
 from skep.client import Cluster
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.files import VolumeView
+from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
@@ -84,7 +85,7 @@ async def remove_retained(
     removed = await cluster.volumes.remove_retained(volume.id, ref)
     copy = next((row for row in volume.retained_copies if ref in (row.id, short_id(row.id))), None)
     if timeout_s is not None and copy is None:
-        old_copy = replace(volume, name=f"{volume.name} (old copy)")
+        old_copy = replace(volume, name=f"{volume.name} (old copy)", locations=())
         await _wait_until_deleted(cluster, old_copy, removed.nodes, timeout_s)
     elif timeout_s is not None and copy is not None:
         node = await cluster.nodes.get(removed.nodes[0])
@@ -136,8 +137,18 @@ async def _wait_until_deleted(
         ) from None
     finally:
         progress.done()
-    if finished := sorted(node.name for node in members if node not in pending):
-        output.note(f"{volume.name}: files deleted on {', '.join(finished)}")
+    # A node deletes files that it has never reported only if they turn out to be Skep's.
+    unconfirmed = {at.node_id for at in volume.locations}.difference(
+        copy.node_id for copy in volume.copies if copy.state is not CopyState.UNKNOWN
+    )
+    finished = [node for node in members if node not in pending]
+    if names := sorted(node.name for node in finished if node.id not in unconfirmed):
+        output.note(f"{volume.name}: files deleted on {', '.join(names)}")
+    if names := sorted(node.name for node in finished if node.id in unconfirmed):
+        output.note(
+            f"{volume.name}: no data was recorded on {', '.join(names)}; any files there that Skep "
+            "did not create were kept"
+        )
     for name in sorted(down):
         output.note(
             f"{volume.name}: node {name} is down; it will delete its files when it reconnects"

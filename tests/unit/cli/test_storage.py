@@ -7,6 +7,7 @@ import getpass
 import io
 import json
 import sys
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,7 @@ from skep.cli.commands import stack as stack_commands
 from skep.domain.base import ConfigId, NodeId, VolumeId, pairs, replace
 from skep.domain.messages.control import CreateServiceRequest, WatchAction, WatchEvent
 from skep.domain.messages.files import SecretView
+from skep.domain.rows.copies import RecordedCopy
 from skep.domain.rows.objects import (
     Config,
     LostVolume,
@@ -278,7 +280,7 @@ def test_registry_login_validates_its_arguments(
 # ----------------------------------------------------------------------------------- volumes
 
 
-def add_volume(shell: Shell, name: str, *locations: tuple[str, int, str]) -> None:
+def add_volume(shell: Shell, name: str, *locations: tuple[str, int, str], **fields: Any) -> None:
     row = Volume(
         id=VolumeId(f"{name}-id"),
         name=name,
@@ -286,6 +288,7 @@ def add_volume(shell: Shell, name: str, *locations: tuple[str, int, str]) -> Non
             VolumeLocation(service_name=service, slot=slot, node_id=NodeId(node))
             for service, slot, node in locations
         ),
+        **fields,
     )
     shell.cluster.put(row)
 
@@ -348,7 +351,8 @@ def test_forced_node_removal_lists_the_lost_volumes(shell: Shell) -> None:
 
 
 def test_volume_rm_deletes_files_and_reports_the_nodes(shell: Shell) -> None:
-    add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
+    copies = (RecordedCopy(node_id=NodeId("w1-id"), engine="docker", id="x"),)
+    add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"), copies=copies)
     shell.cluster.kill_node("w2")
     assert shell.skep("volume rm data") == 2
     assert "Delete all data in volume data on w1, w2? Cannot prompt without a terminal" in shell.err
@@ -356,6 +360,13 @@ def test_volume_rm_deletes_files_and_reports_the_nodes(shell: Shell) -> None:
     assert shell.out == "data\n"
     assert "data: files deleted on w1\n" in shell.err
     assert "data: node w2 is down; it will delete its files when it reconnects\n" in shell.err
+
+
+def test_volume_rm_does_not_claim_to_delete_files_that_were_never_recorded(shell: Shell) -> None:
+    add_volume(shell, "data", ("db", 1, "w1-id"))
+    assert shell.skep("volume rm -y data") == 0
+    assert "no data was recorded on w1" in shell.err
+    assert "deleted" not in shell.err
 
 
 def test_stack_rm_volumes_removes_only_the_volumes_of_the_stack(shell: Shell) -> None:
