@@ -32,13 +32,19 @@ from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Env, real_env
 
 CPU_NANO, MEMORY_BYTES = 16 * 10**9, 64 << 30
 NODES_PER_TRANSACTION = 200
 NOWHERE = ("node.labels.there == nowhere",)
-RECONCILERS = (Orchestrator, Reaper, Allocator, Scheduler)
+RECONCILERS: dict[str, Callable[..., Any]] = {
+    "Orchestrator": partial(Orchestrator, rollback_guard=find_rollback_denial),
+    "Reaper": Reaper,
+    "Allocator": Allocator,
+    "Scheduler": Scheduler,
+}
 
 
 def main() -> None:
@@ -159,8 +165,7 @@ async def _create_service(store: Any, new_id: Callable[[], str], spec: ServiceSp
 
 def _start_reconcilers(manager: managers.Manager, env: Env) -> list[asyncio.Task[None]]:
     started = []
-    for reconciler in RECONCILERS:
-        name = reconciler.__name__
+    for name, reconciler in RECONCILERS.items():
         actor = reconciler(env, key_queue(name), manager.store, manager.raft.term)
         started.append(asyncio.create_task(actor.run(), name=name))
     return started

@@ -33,6 +33,7 @@ from skep.manager.orchestration.mesh import list_manager_addresses
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.storage.actor import StorageReconciler
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.images.actor import ImageReplicator
 from skep.manager.workloads.stacks.preview_reaper import DeleteFiles, PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
@@ -195,7 +196,15 @@ class LeaderComponents(Actor[Leadership]):
         children = [Child("dispatcher", ticks, lambda: self._new_dispatcher(ticks, term))]
         keys = key_queue("orchestrator")
         facts = self._silent_ns, self.client.awaits_nodes
-        orchestrate = partial(Orchestrator, self.env, keys, self._store, term, *facts)
+        orchestrate = partial(
+            Orchestrator,
+            self.env,
+            keys,
+            self._store,
+            term,
+            *facts,
+            rollback_guard=find_rollback_denial,
+        )
         children.append(Child("orchestrator", keys, orchestrate))
         for name, kind in RECONCILERS.items():
             keys = key_queue(name)

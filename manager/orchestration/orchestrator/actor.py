@@ -48,6 +48,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
 )
 from skep.manager.orchestration.services import ahead, canary, failed_images
 from skep.manager.orchestration.services.revisions import (
+    RollbackGuard,
     find_rollback_blocker,
     latest_revision,
     roll_back,
@@ -100,7 +101,8 @@ class ServiceReconciler(Reconciler):
 class Orchestrator(ServiceReconciler):
     """Reconciler that keeps services in their desired state and starts due job runs.
 
-    Services with storage are left alone while `awaits_nodes` returns True.
+    Services with storage are left alone while `awaits_nodes` returns True. `rollback_guard`
+    authorizes automatic rollbacks.
     """
 
     kinds = ServiceReconciler.kinds | {BackupSettings}
@@ -113,8 +115,11 @@ class Orchestrator(ServiceReconciler):
         term: int,
         silent_ns: SilentNs = never_silent,
         awaits_nodes: Callable[[], bool] = bool,
+        *,
+        rollback_guard: RollbackGuard,
     ) -> None:
         super().__init__(env, mailbox, store, term)
+        self._rollback_guard = rollback_guard
         self._silent_ns = silent_ns
         self._awaits_nodes = awaits_nodes
         self._ahead: set[str] = set()
@@ -270,7 +275,7 @@ class Orchestrator(ServiceReconciler):
             act_for(tx, plan.one_off.one_off.author)
             tx.update(plan.one_off)
         if service is not None and plan.rollback_reason is not None:
-            _roll_back(tx, service, plan.rollback_reason)
+            _roll_back(tx, service, plan.rollback_reason, self._rollback_guard)
         return plan
 
 
@@ -381,13 +386,13 @@ def _is_updating(service: Service | None) -> bool:
     return update is not None and update.finished_at_ns is None
 
 
-def _roll_back(tx: Transaction, service: Service, reason: Text) -> None:
+def _roll_back(tx: Transaction, service: Service, reason: Text, guard: RollbackGuard) -> None:
     """Roll back to the spec from before the update.
 
     Pause the update instead if a rollback is impossible or would downgrade the service's data.
     """
     if service.canary is not None and service.canary.phase.keeps_stable:
-        canary.abort(tx, service, reason)
+        canary.abort(tx, service, reason, guard)
         return
     base = rollback_target(tx, service)
     is_explicit = downgrades.allows_downgrade(service.spec)
@@ -398,7 +403,7 @@ def _roll_back(tx: Transaction, service: Service, reason: Text) -> None:
     elif base.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
-        problem = find_rollback_blocker(tx, base.spec)
+        problem = find_rollback_blocker(tx, base.spec) or guard(tx, service, base)
     if base is not None and not problem:
         failed = tx.get(Revision, revision_id(service.id, service.revision))
         act_for(tx, "" if failed is None else failed.author)

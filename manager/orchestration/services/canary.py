@@ -35,7 +35,9 @@ def promote(tx: Transaction, service: Service, verdict: str) -> Service:
     return write_status(tx, service, as_promoted(service, verdict, tx.now_ns))
 
 
-def abort(tx: Transaction, service: Service, verdict: Text) -> Service:
+def abort(
+    tx: Transaction, service: Service, verdict: Text, guard: revisions.RollbackGuard
+) -> Service:
     """Return all traffic to the stable revision, and restore its spec.
 
     The release counts as failed, so a stack update that includes it fails too. If the spec cannot
@@ -47,6 +49,8 @@ def abort(tx: Transaction, service: Service, verdict: Text) -> Service:
     status = replace(status, reason=verdict)
     base = revisions.rollback_target(tx, service)
     problem = revisions.find_rollback_blocker(tx, base.spec) if base else "it has no previous spec"
+    if base is not None and not problem:
+        problem = guard(tx, service, base)
     if base is None or problem:
         reason = f"not rolled back because {problem}; " + verdict
         paused = replace(

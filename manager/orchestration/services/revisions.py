@@ -5,7 +5,7 @@ These rules determine which changes make running tasks outdated, and when an upd
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
@@ -13,7 +13,7 @@ from skep.domain.claims import claims_after
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.principal import Principal
 from skep.domain.releases import release_identity
-from skep.domain.revisions import is_same_release
+from skep.domain.revisions import is_same_definition, is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -43,6 +43,9 @@ from skep.manager.orchestration.services.scaling import (
     with_writers,
 )
 from skep.manager.orchestration.services.stopped import as_started
+
+RollbackGuard = Callable[[View, Service, Revision], str]
+"""Returns why the leader may not restore a revision of a service, or "" if it may."""
 
 
 def create(tx: Transaction, service: Service) -> None:
@@ -267,7 +270,8 @@ def roll_back(  # noqa: PLR0913 - independent options
     tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
-    _add_revision(tx, rolled_back, f"{'automatic ' if automatic else ''}rollback to {to.number}")
+    note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
+    _add_revision(tx, rolled_back, note, to)
     return rolled_back
 
 
@@ -397,6 +401,15 @@ def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bo
         row = view.get(Revision, revision_id(service.id, number))
         if row is not None:
             yield row.spec, True
+
+
+def list_fallback_revisions(view: View, service: Service) -> set[int]:
+    """Return the task revisions that new slots may get until a service's update has succeeded."""
+    status = service.update
+    if status is None or not status.state.is_on_trial:
+        return set()
+    rows = view.revisions_of(service.id)
+    return {row.task_revision or row.number for row in rows if row.number >= status.base_revision}
 
 
 def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], FileReference]]:
@@ -536,7 +549,11 @@ def _with_resolved_policy(
     return replace(status, policy=policy, may_stop_first=is_order_inferred)
 
 
-def _add_revision(tx: Transaction, service: Service, note: str) -> None:
+def _add_revision(
+    tx: Transaction, service: Service, note: str, restored: Revision | None = None
+) -> None:
+    principal = derive_principal(tx, service, service.spec)
+    spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
     tx.create(
         Revision(
             id=revision_id(service.id, service.revision),
@@ -546,9 +563,29 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
             task_revision=service.task_revision,
             note=note,
             author=author_of(tx),
-            principal=derive_principal(tx, service, service.spec),
+            principal=principal,
+            spec_author=spec_author,
         )
     )
+
+
+def _find_spec_author(tx: Transaction, service: Service, principal: Principal) -> Principal:
+    """Return the `Revision.spec_author` of a service's new spec, whose tasks have `principal`."""
+    for row in sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True):
+        if is_same_definition(row.spec, service.spec):
+            return row.spec_author
+    stack = tx.get(Stack, service.stack_id or "")
+    current = stack and tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    # The service's history may be gone, and then only the stack's remembers its deployers.
+    is_restored = (
+        current
+        and current.restores
+        and any(
+            spec.name == service.name and is_same_definition(spec, service.spec)
+            for spec in current.spec.services
+        )
+    )
+    return principal if is_restored else caller_principal(tx.caller)
 
 
 def derive_principal(tx: Transaction, service: Service | None, spec: ServiceSpec) -> Principal:

@@ -369,6 +369,10 @@ class Revision(Object, frozen=True, kw_only=True):
     """The user who created the revision, such as "deployer anna"."""
     principal: Principal = UNKNOWN_PRINCIPAL
     """The author of the task spec. Scaling, restarts and rollbacks do not change it."""
+    spec_author: Principal = UNKNOWN_PRINCIPAL
+    """The user who first submitted the spec as a whole, including its ports, routes and labels.
+    Whoever scales, restarts or restores it does not become its author.
+    """
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):

@@ -64,6 +64,7 @@ from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.dispatcher.core.statuses import store_reports
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import networks
 from skep.manager.workloads.stacks.core import stack_updates
@@ -92,7 +93,10 @@ async def _delete_files(volume: Volume) -> None:
 
 
 ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
-    "orchestrator": (Orchestrator, Writer.ORCHESTRATOR),
+    "orchestrator": (
+        partial(Orchestrator, rollback_guard=find_rollback_denial),
+        Writer.ORCHESTRATOR,
+    ),
     "allocator": (Allocator, Writer.ALLOCATOR),
     "scheduler": (Scheduler, Writer.SCHEDULER),
     "reaper": (Reaper, Writer.ORCHESTRATOR),

@@ -11,6 +11,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.canary import find_healthy_at_ns, split_tracks
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.services import canary
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.find import find
 
 
@@ -48,7 +49,7 @@ def abort_service(tx: Transaction, request: AbortServiceRequest) -> Service:
             f"the release of service {service.name!r} has already been promoted; to undo it: skep "
             f"service rollback {service.name}"
         )
-    return canary.abort(tx, service, f"aborted by {author_of(tx)}")
+    return canary.abort(tx, service, f"aborted by {author_of(tx)}", find_rollback_denial)
 
 
 def _find_release(tx: Transaction, ref: str, revision: int | None) -> tuple[Service, CanaryStatus]:

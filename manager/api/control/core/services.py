@@ -48,6 +48,7 @@ from skep.manager.orchestration.services.runs import (
     supersede_runs,
 )
 from skep.manager.orchestration.services.scaling import with_count_of
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.canary import check_not_withdrawn, check_release
 from skep.manager.workloads.resources.core.checks import (
     check_name_free,
@@ -317,7 +318,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     is_to_stable = service.update is not None and number in (None, service.update.base_revision)
     if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
         # Otherwise, a stack update would go on to release the services that depend on this one.
-        return abort(tx, service, f"aborted by {author_of(tx)}")
+        return abort(tx, service, f"aborted by {author_of(tx)}", find_rollback_denial)
     if number is None:
         number = service.previous_revision
     if number is None:

@@ -15,6 +15,7 @@ from skep.manager.controllers.analysis.core.judge import Action, Decision, Inter
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary as transitions
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 
 OUTDATED_ROUTER = (
     "the ingress router does not count requests by revision; run 'skep ingress enable' again, "
@@ -84,4 +85,4 @@ def apply_decision(
         case Action.PAUSE:
             transitions.hold(tx, service, decision.verdict)
         case Action.ROLL_BACK:
-            transitions.abort(tx, service, decision.verdict)
+            transitions.abort(tx, service, decision.verdict, find_rollback_denial)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.principal import ADMIN_ONLY, DataRestriction, merge_restrictions
@@ -16,7 +16,12 @@ from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.users import User
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.principals import is_in_preview, revision_principal
-from skep.manager.orchestration.services.revisions import latest_revision, stack_name
+from skep.manager.orchestration.services.revisions import (
+    latest_revision,
+    list_fallback_revisions,
+    specs_needed,
+    stack_name,
+)
 from skep.manager.workloads.authorization.core.ownership import Owners, as_mount, named_volumes
 from skep.manager.workloads.authorization.core.permissions import stack_deployer
 from skep.manager.workloads.authorization.core.restrictions import list_restrictions
@@ -59,6 +64,8 @@ def list_readers(view: View, volume: Volume) -> list[Service]:
     """Return the services and unfinished runs that may mount a volume."""
     implicit = () if volume.anonymous is None else volume.anonymous.services
     names = VolumeUsers(view).find(volume.name).union(implicit)
+    # An update that has not succeeded may return to an earlier spec.
+    names |= {row.name for row in view.all(Service) if row.update and row.update.state.is_on_trial}
     return [
         service
         for name in sorted(names)
@@ -69,8 +76,12 @@ def list_readers(view: View, volume: Volume) -> list[Service]:
 
 
 def _may_mount(view: View, service: Service, name: str) -> bool:
-    sources = named_volumes(service, stack_name(view, service))
-    return any(may_expand_to(source, name) for source, _ in sources)
+    stack = stack_name(view, service)
+    return any(
+        may_expand_to(source, name)
+        for spec, _ in specs_needed(view, service)
+        for source, _ in named_volumes(replace(service, spec=spec), stack)
+    )
 
 
 def may_receive(view: View, service: Service, restriction: DataRestriction) -> bool:
@@ -81,7 +92,8 @@ def may_receive(view: View, service: Service, restriction: DataRestriction) -> b
     if is_in_preview(view, service):
         return False
     tasks = view.tasks_of_service(service.id, include_extra=True)
-    for number in {service.task_revision, *(task.revision for task in tasks if task.is_wanted)}:
+    numbers = {service.task_revision, *(task.revision for task in tasks if task.is_wanted)}
+    for number in numbers | list_fallback_revisions(view, service):
         principal = revision_principal(view, latest_revision(view, service.id, number))
         user = view.get(User, principal.user)
         if not (principal.is_admin or (user is not None and restriction.allows(user.covers))):

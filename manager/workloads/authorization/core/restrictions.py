@@ -64,7 +64,7 @@ def list_restrictions(owners: Owners, user: User, service: Service) -> Iterator[
         yield Restriction((field, description), description, message, f"spec.{field}")
     yield from _list_foreign_volumes(owners, user, service)
     yield from _list_admin_volumes(owners, user, service)
-    yield from _list_restricted_volumes(owners, user, service)
+    yield from list_data_restrictions(owners, user, service)
     for kind, name, family, stack in _list_used_objects(owners, service):
         is_shared = stack == "" and kind != "secret"
         if not is_shared and not _may_use(owners, user, service, stack, f"{kind}:{name}"):
@@ -204,7 +204,8 @@ def list_restricted_volumes(owners: Owners, service: Service) -> Iterator[Volume
             yield row
 
 
-def _list_restricted_volumes(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+def list_data_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+    """Yield the part of `list_restrictions` that is due to the data in a service's volumes."""
     for row in list_restricted_volumes(owners, service):
         if row.restriction is not None and not row.restriction.allows(user.covers):
             description = f"volume {row.name!r}, which only {row.restriction.audience} may use"

@@ -1,20 +1,24 @@
 """Authorizes a change to a service's spec, including its hostnames.
 
-Users can always scale, restart and roll back the services in their stacks. For any other change,
-the new spec must be free of restrictions; see `restrictions`.
+Users can always scale and restart the services in their stacks, and roll them back to an admin's
+revision. For any other change, the new spec must be free of restrictions; see `restrictions`.
 """
 
 from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
-from skep.domain.fencing import without_default_fencing
 from skep.domain.options.option import with_value
+from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Object, Service
 from skep.domain.rows.users import User
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ServiceSpec
-from skep.manager.orchestration.services.revisions import same_tasks, spec_of
+from skep.manager.orchestration.services.revisions import (
+    list_fallback_revisions,
+    same_tasks,
+    spec_of,
+)
 from skep.manager.workloads.authorization.core.ownership import (
     Owners,
     denied,
@@ -30,14 +34,18 @@ from skep.manager.workloads.authorization.core.restrictions import (
 def check_spec(owners: Owners, user: User, before: Object | None, after: Service) -> None:
     """Reject a spec that the user may not give to a service.
 
-    `before` is the service's previous row, or None for a new service. A rollback may keep the
-    service's restrictions, but cannot bring back a privilege that the service has lost.
+    `before` is the service's previous row, or None for a new service. A rollback to an admin's
+    spec may keep the service's restrictions, but cannot bring back a privilege that the service has
+    lost. A deployer's spec is authorized as if it were new, because the volumes and tasks that it
+    would reach may have changed since.
     """
     old = before if isinstance(before, Service) else None
-    if old is not None and _is_same_definition(old.spec, after.spec):
+    if old is not None and is_same_definition(old.spec, after.spec):
         return
     history = () if old is None else owners.before.revisions_of(old.id)
-    restored = [row for row in history if _is_same_definition(row.spec, after.spec)]
+    restored = any(
+        row.spec_author.is_admin and is_same_definition(row.spec, after.spec) for row in history
+    )
     kept: set[tuple[str, ...]] = set()
     if old is not None and restored:
         kept.update(item.key for item in list_restrictions(owners, user, old))
@@ -48,29 +56,14 @@ def check_spec(owners: Owners, user: User, before: Object | None, after: Service
         if restriction.key not in kept:
             raise denied(restriction.message + _explain_digest(old, after), restriction.field)
     if old is not None and not restored and _list_exposure(after.spec) - _list_exposure(old.spec):
-        _check_exposed_tasks(owners, user, old)
-
-
-def _is_same_definition(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether two specs differ only by scaling, a restart, or defaults that Skep adds.
-
-    Any other field counts as a change, including fields that are added later.
-    """
-    old, new = without_default_fencing(old), without_default_fencing(new)
-    return old.queue_source == new.queue_source and new == replace(
-        old,
-        replicas=new.replicas,
-        autoscale=new.autoscale,
-        written_defaults=new.written_defaults,
-        task=replace(old.task, force_update=new.task.force_update),
-    )
+        _check_exposed_tasks(owners, user, old, after)
 
 
 def _explain_digest(old: Service | None, new: Service) -> str:
     """Return advice if a service changes only because its image's tag has moved, or ""."""
     digest = "" if old is None else old.spec.task.run.image_digest
     pinned = with_value(new.spec, "task.run.image_digest", digest)
-    if old is None or not _is_same_definition(old.spec, pinned):
+    if old is None or not is_same_definition(old.spec, pinned):
         return ""
     return "; only its image's digest has changed: to keep it, pass --resolve-image changed"
 
@@ -79,11 +72,12 @@ def _list_exposure(spec: ServiceSpec) -> set[object]:
     return {*spec.ports, *spec.exposed, *routing_of(spec).labels}
 
 
-def _check_exposed_tasks(owners: Owners, user: User, service: Service) -> None:
-    """Reject new ports and routes while a restricted task is alive, because they also reach it."""
+def _check_exposed_tasks(owners: Owners, user: User, service: Service, after: Service) -> None:
+    """Reject new ports and routes while a restricted task may run, because they also reach it."""
     view = owners.before
     tasks = view.tasks_of_service(service.id, include_extra=True)
-    for number in sorted({task.revision for task in tasks if not task.is_terminal}):
+    numbers = {task.revision for task in tasks if not task.is_terminal}
+    for number in sorted(numbers | list_fallback_revisions(view, after)):
         running = replace(service, spec=spec_of(view, service.id, number) or service.spec)
         for restriction in list_restrictions(owners, user, running):
             raise denied(

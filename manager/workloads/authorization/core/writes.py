@@ -2,14 +2,15 @@
 
 Both go through `check_writes`. A deferred write is checked against the state at that time, so it
 fails if its author has since been removed or has run out of quota. Two kinds are exempt because
-they must always succeed: restoring a previously deployed spec, and finishing a removal.
+they must always succeed: finishing a removal, and restoring a previously deployed spec, which only
+`rollbacks` checks.
 """
 
 from __future__ import annotations
 
 from skep.domain.base import ServiceId
 from skep.domain.identity import Caller
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code
@@ -22,6 +23,7 @@ from skep.manager.workloads.authorization.core import (
     node_costs,
     oneoffs,
     permissions,
+    rollbacks,
     spec_limits,
 )
 from skep.manager.workloads.authorization.core.previews import admission
@@ -107,10 +109,10 @@ def _check_as(step: Transaction, before: View, user: User | None) -> None:
 
 
 def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
-    """Authorize any specs in a rollback that have never been deployed.
+    """Authorize the specs in a rollback.
 
-    Such a spec may come from a revision that was never authorized. It must be allowed both for the
-    author and for a deployer of the stack.
+    A spec that has never been deployed may come from a revision that was never authorized. It must
+    be allowed both for the author and for a deployer of the stack.
     """
     assert stack.update is not None, stack.id
     for old, new in step.rows():
@@ -123,6 +125,10 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
         if not has_run:
             _check_as(step, before, _find_user(before, caller, stack))
             permissions.check_service(step, permissions.stack_deployer(stack.name), old, new)
+        previous = old if isinstance(old, Service) else None
+        row = step.get(Revision, revision_id(new.id, new.revision))
+        if row is not None and (previous is None or previous.revision != new.revision):
+            rollbacks.check_restored(step, previous, new, row.spec_author)
 
 
 def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:

@@ -19,6 +19,7 @@ from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.orchestrator.actor import Orchestrator
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.actor import Scheduler
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.trace.support.life import GIB
@@ -83,11 +84,12 @@ def test_update_does_not_stop_task_for_capacity_that_another_update_takes() -> N
         store = Store(env)
         FakeRaft(store)
         await store.update(create)
-        kinds = (Orchestrator, Allocator, Scheduler)
-        loops = [
-            env.spawn(kind.__name__, kind(env, key_queue(kind.__name__), store, 1).run())
-            for kind in kinds
-        ]
+        actors = (
+            Orchestrator(env, key_queue("a"), store, 1, rollback_guard=find_rollback_denial),
+            Allocator(env, key_queue("b"), store, 1),
+            Scheduler(env, key_queue("c"), store, 1),
+        )
+        loops = [env.spawn(type(actor).__name__, actor.run()) for actor in actors]
         await wait(10)
         await store.update(update)
         await wait(30)
@@ -120,7 +122,9 @@ def test_services_of_lost_node_are_reconciled_first() -> None:
         store = Store(env)
         FakeRaft(store)
         await store.update(create)
-        orchestrator = Orchestrator(env, key_queue("orchestrator"), store, 1)
+        orchestrator = Orchestrator(
+            env, key_queue("orchestrator"), store, 1, rollback_guard=find_rollback_denial
+        )
         await orchestrator.started()
         orchestrator.mailbox.take_waiting(9)
         await store.update(change)

@@ -174,6 +174,9 @@ def test_outdated_task_is_judged_by_its_own_spec() -> None:
             permissions.check_exec(world.tables, ANNA, replace(old, revision=number))
     stopped = replace(old, status=replace(old.status, state=TaskState.SHUTDOWN))
     world.transact(lambda tx: tx.update(stopped))
+    # If the update is paused, new slots get the admin's spec.
+    assert "while it has tasks with" in world.expect_denied(update_service, update_request(exposed))
+    world.settle_update("shop_web")
     world.as_user(update_service, update_request(exposed))
 
 

@@ -1,0 +1,49 @@
+"""Authorizes the revisions that automatic rollbacks and aborted releases restore.
+
+An admin's spec can always be restored. A deployer's spec is authorized as if that deployer
+submitted it now, no matter whose update has failed, because deployers can make an update fail.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.principal import Principal
+from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.users import User, UserRole
+from skep.errors import CallError
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.authorization.core.ownership import Owners, denied
+from skep.manager.workloads.authorization.core.permissions import stack_deployer
+from skep.manager.workloads.authorization.core.restrictions import list_data_restrictions
+from skep.manager.workloads.authorization.core.spec_permissions import check_spec
+
+
+def find_rollback_denial(view: View, service: Service, revision: Revision) -> str:
+    """Return why a revision of a service may not be restored, or "". See `RollbackGuard`."""
+    try:
+        # A rollback is not on trial, and so starts no further tasks with the current spec.
+        restored = replace(service, spec=revision.spec, update=None)
+        check_restored(view, service, restored, revision.spec_author)
+    except CallError as error:
+        return f"revision {revision.number} is a deployer's, and {error.message}"
+    return ""
+
+
+def check_restored(view: View, old: Service | None, new: Service, author: Principal) -> None:
+    """Raise CallError unless the author of a restored spec may still give it to a service.
+
+    `old` is None if the rollback recreates the service. The author is then known only for its
+    mounts, so only they are checked.
+    """
+    if author.is_admin:
+        return
+    owners = Owners(view)
+    stack, user = owners.stack_of(new) or "", view.get(User, author.user)
+    if user is None or user.role is UserRole.VIEWER or not user.covers(stack):
+        # Rollbacks must keep working after a user has been removed or restricted.
+        user = stack_deployer(stack)
+    if old is not None:
+        check_spec(owners, user, old, new)
+        return
+    for restriction in list_data_restrictions(owners, user, new):
+        raise denied(restriction.message, restriction.field)
