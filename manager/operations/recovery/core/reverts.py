@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 from skep.domain.base import VolumeId, replace
@@ -82,23 +82,7 @@ def discard_newer_state(
         if operation.kind in (OperationKind.MOVE, OperationKind.RESTORE, OperationKind.IMPORT)
     )
     found = sorted(_find_claims(tx, nodes), key=lambda claim: claim.held.created_at_ns)
-    # A slot may have moved between two of the nodes.
-    latest: dict[tuple[str, int], _Claim] = {}
-    reader = RequirementsReader(tx)
-    for claim in (claim for claim in found if claim.service.spec.mode.is_counted):
-        if (requirements := reader.read(task := claim.build_task())) is None:
-            continue
-        if (reason := incompatibility(claim.node, requirements)) is None:
-            latest[claim.service.id, task.slot] = claim
-        elif requirements.volumes or task.volumes:
-            effects.append(
-                f"{task.name} would not use the data that {claim.node.name} reports, because it "
-                f"cannot run there ({reason.replace('1 node', 'that node')}); if it did run there, "
-                "restore the node's labels, and otherwise remove the node"
-            )
-    for claim in latest.values():
-        effects += _follow_data(tx, claim, new_id)
-    effects += (effect for node in nodes for effect in _describe_stranded(tx, node))
+    effects += _follow_claims(tx, nodes, found, new_id)
     effects = list(dict.fromkeys(effects))
     if len(effects) > LINES_LIMIT:
         effects[LINES_LIMIT:] = [f"and {len(effects) - LINES_LIMIT} more"]
@@ -117,6 +101,31 @@ def discard_newer_state(
         if is_awaited and tx.get(Task, claim.held.id) is None:
             _await_exit(tx, claim)
     return tuple(effects)
+
+
+def _follow_claims(
+    tx: Transaction, nodes: Sequence[Node], found: Sequence[_Claim], new_id: NewId
+) -> list[str]:
+    """Pin slots to their latest eligible claims, and describe the data that is left unused."""
+    # A slot may have moved between two of the nodes.
+    latest: dict[tuple[str, int], _Claim] = {}
+    reader, effects, ignored = RequirementsReader(tx), list[str](), set[str]()
+    for claim in (claim for claim in found if claim.service.spec.mode.is_counted):
+        if (requirements := reader.read(task := claim.build_task())) is None:
+            continue
+        if (reason := incompatibility(claim.node, requirements)) is None:
+            latest[claim.service.id, task.slot] = claim
+        elif requirements.volumes or task.volumes:
+            ignored.add(task.id)
+            effects.append(
+                f"{task.name} would not use the data that {claim.node.name} reports, because it "
+                f"cannot run there ({reason.replace('1 node', 'that node')}); if it did run there, "
+                "restore the node's labels, and otherwise remove the node"
+            )
+    for claim in latest.values():
+        effects += _follow_data(tx, claim, new_id)
+    effects += (effect for node in nodes for effect in _describe_stranded(tx, node, ignored))
+    return effects
 
 
 def _await_exit(tx: Transaction, claim: _Claim) -> None:
@@ -152,10 +161,11 @@ def _describe_changes(tx: Transaction, node: Node) -> Iterator[str]:
             yield f"{subject} would be stopped, because it is stopped, removed or scaled to 0"
 
 
-def _describe_stranded(tx: Transaction, node: Node) -> Iterator[str]:
+def _describe_stranded(tx: Transaction, node: Node, ignored: Container[str]) -> Iterator[str]:
     """Describe the data of a late node's tasks, whose slots have continued on other nodes."""
     assert node.newer_state is not None, node.id
     unknown = [held for held in node.newer_state.tasks if tx.get(Task, held.id) is None]
+    unknown = [held for held in unknown if held.id not in ignored]
     for volume in tx.all(Volume):
         former = {place.node_id for place in (*volume.locations, *volume.former_locations)}
         if node.id in former or volume.old_copy_on(node.id):

@@ -96,6 +96,7 @@ def test_a_claim_gets_no_volume_on_a_node_that_may_not_run_the_service(slot: int
     tx, effects = resume_with_claim(*rows, VOLUME, slot=slot, volumes=(("/other", "a" * 64),))
     assert list(tx.all(Volume)) == [VOLUME]
     assert f"web.{slot} would not use the data that n2 reports" in effects
+    assert "skep volume recover" not in effects
 
 
 @pytest.mark.parametrize("repository", ["skep.internal/bank/web", "example.org/web"])
