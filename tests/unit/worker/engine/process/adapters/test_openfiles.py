@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.spec.service import HealthCheck
+from skep.domain.tasktext import quote
 from skep.worker.engine.protocol import Healthy
 from tests.unit.worker.engine.process.adapters.harness import Harness, run_with_harness
 
@@ -40,7 +41,7 @@ def test_first_healthy_probe_reports_written_file(
 
     async def body(harness: Harness) -> None:
         await harness.run(TASK, "sh", "-c", line, working_dir=str(data))
-        expected = Healthy(written_file=str(data / "db")) if is_found else None
+        expected = Healthy(written_file=quote(str(data / "db"))) if is_found else None
         assert await harness.engine.probe(TaskId(TASK), test) == expected
         # Open files are scanned only once.
         assert await harness.engine.probe(TaskId(TASK), test) is None
@@ -56,7 +57,8 @@ def test_file_that_is_opened_after_the_first_health_check_is_found(tmp_path: Pat
 
     async def body(harness: Harness) -> None:
         await harness.run(TASK, "sh", "-c", line, working_dir=str(data))
-        for command, expected in (("true", None), (waiting, Healthy(written_file=f"{data}/db"))):
+        healthy = Healthy(written_file=quote(f"{data}/db"))
+        for command, expected in (("true", None), (waiting, healthy)):
             check = HealthCheck(test=("CMD-SHELL", command), timeout_ns=20 * SECOND_NS)
             assert await harness.engine.probe(TaskId(TASK), check) == expected
 
