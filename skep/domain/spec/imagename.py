@@ -3,6 +3,9 @@
 The first component is a registry host if it contains a dot, a colon or an uppercase letter, or is
 "localhost". Otherwise the image is on docker.io, where names without a slash are under "library/".
 "index.docker.io" is a legacy alias of "docker.io".
+
+Unlike Docker, Skep rejects names that disguise their registry, because access to an image depends
+on its registry.
 """
 
 from __future__ import annotations
@@ -65,7 +68,8 @@ class ImageName(Struct, frozen=True, kw_only=True):
 
 def short_repository(name: ImageName) -> str:
     """Return the repository without the "library/" prefix that docker.io adds."""
-    return name.repository.removeprefix(_OFFICIAL)
+    short = name.repository.removeprefix(_OFFICIAL)
+    return name.repository if "/" in short else short
 
 
 def parse_image(text: str) -> ImageName:
@@ -95,6 +99,8 @@ def parse_image(text: str) -> ImageName:
         raise _invalid_reference(text, reason)
     if len(server) + 1 + len(repository) > NAME_LIMIT:
         raise _invalid_reference(text, f"must be at most {NAME_LIMIT} characters")
+    if problem := _find_disguise(server, repository):
+        raise _invalid_reference(text, problem)
     if not tag and not digest:
         tag = DEFAULT_TAG
     return ImageName(server=server, repository=repository, tag=tag, digest=digest)
@@ -166,6 +172,17 @@ def _split(name: str) -> tuple[str, str]:
     if not slash or not is_server:
         return DOCKER_HUB, name
     return (DOCKER_HUB if first == _OLD_DOCKER_HUB else first), rest
+
+
+def _find_disguise(server: str, repository: str) -> str:
+    """Return why a name could stand for an image of another registry than `server`, or ""."""
+    if server != BUILTIN_REGISTRY and server.lower().partition(":")[0] == BUILTIN_REGISTRY:
+        return f"the built-in registry must be written as {BUILTIN_REGISTRY!r}"
+    # Engines store Docker Hub's images without their registry's name.
+    short = repository.removeprefix(_OFFICIAL)
+    if server == DOCKER_HUB and _split(short)[1] != short:
+        return f"{short.partition('/')[0]!r} is a registry, so the name must start with it"
+    return ""
 
 
 def _invalid_reference(text: str, reason: str) -> Rejected:

@@ -104,3 +104,21 @@ def test_with_digest_matches_docker_format() -> None:
 )
 def test_without_digest_strips_digest_only_if_tagged(text: str, expected: str) -> None:
     assert without_digest(text) == expected
+
+
+@pytest.mark.parametrize("registry", ["skep.internal", "ghcr.io", "localhost", "docker.io"])
+@pytest.mark.parametrize("prefix", ["docker.io", "index.docker.io", "library", "docker.io/library"])
+def test_registry_cannot_follow_a_docker_hub_prefix(prefix: str, registry: str) -> None:
+    with pytest.raises(Rejected, match=f"'{registry}' is a registry"):
+        parse_image(f"{prefix}/{registry}/bank/web:1")
+
+
+@pytest.mark.parametrize("server", ["SKEP.internal", "skep.internal:443"])
+def test_builtin_registry_has_one_spelling(server: str) -> None:
+    with pytest.raises(Rejected, match="must be written as"):
+        parse_image(f"{server}/bank/web:1")
+
+
+@pytest.mark.parametrize("text", ["library/bank/web", "my.app", "mirror.example.com/ghcr.io/a/b"])
+def test_familiar_form_names_the_same_image(text: str) -> None:
+    assert parse_image(parse_image(text).familiar) == parse_image(text)

@@ -4,7 +4,9 @@ Tasks that need the same image with the same credentials share one pull. The pul
 no task is waiting for it, and the engine then discards what it has downloaded.
 
 An image pulled with one set of credentials is not available to tasks with other credentials, even
-if the engine already has it. The registry is contacted again for those tasks.
+if the engine already has it. The registry is contacted again for those tasks. An image pulled from
+the built-in registry is available only under its built-in names, which managers authorize. Both
+rules apply to the image's ID, so they hold for any name that the engine resolves to it.
 """
 
 from __future__ import annotations
@@ -307,11 +309,14 @@ class Images:
         if info is None:
             raise Retryable(f'image "{name.familiar}" was removed right after it was pulled')
         if self._cleaner and (info.id not in existing_ids or self._cleaner.has_pulled(info.id)):
+            is_builtin = name.server == BUILTIN_REGISTRY
+            source = BUILTIN_REGISTRY if is_builtin else _credentials_name(login)
+            # An image without a record is available to all tasks, so this must not wait.
+            await self._cleaner.record_pull(info, (source,))
             # The credentials may only be used for a higher rate limit, so the image may still be
             # public.
-            is_private = login is not None and not await self._is_public(name, login)
-            logins = (_credentials_name(login),) if is_private else ("",)
-            await self._cleaner.record_pull(info, logins)
+            if login is not None and await self._is_public(name, login):
+                await self._cleaner.record_pull(info, ("",))
         log.info("image=%s pull=done id=%s", name.familiar, info.id)
         return info
 

@@ -173,7 +173,11 @@ class Preparer:
     ) -> ImageInfo:
         logins = self.config.dependencies.logins
         login = logins.get(select_credentials(logins, parse_image(name).server, stack) or "")
-        return await self.images.ensure(name, digest, run.container.pull_policy, login, report)
+        image = await self.images.ensure(name, digest, run.container.pull_policy, login, report)
+        if (await self.api.get_capabilities()).local_build_registry:
+            # Podman may resolve a short name to an image of any registry in its search list.
+            return replace(image, reference=parse_image(image.reference).text)
+        return image
 
     async def _resolve_mount(
         self, run: RunSpec, mount: Mount, assignment: Assignment, report: Report

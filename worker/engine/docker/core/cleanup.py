@@ -45,8 +45,8 @@ class PulledImage(Struct, frozen=True, kw_only=True):
     """Wall-clock time at which the image was last in use."""
     size_bytes: int = 0
     logins: tuple[str, ...] = ()
-    """Names of the credentials used to pull the image, with "" for anonymous access. Empty if
-    unknown.
+    """Names of the credentials used to pull the image, with "" for anonymous access, and
+    `BUILTIN_REGISTRY` for a pull from there. Empty if unknown.
     """
 
     def allows(self, login: str) -> bool:

@@ -19,18 +19,20 @@ from skep.domain.rows.objects import Cluster, ProcessPolicy
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.rows.users import User, UserRole
+from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import BUILTIN_REGISTRY
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import PROCESS, HttpRoute, Port, ServiceMode, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
-from skep.domain.spec.storage import MountKind
+from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.tasktext import quote, reveal
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Rejected
 from skep.manager.workloads.authorization.core import permissions, targets, writes
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
 from skep.manager.workloads.authorization.core.previews.offers import check_offers
 from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from tests.support.principals import DEPLOYER_PRINCIPAL
+from tests.unit.manager.api.control import deployers
 from tests.unit.manager.build import task
 from tests.unit.manager.states import (
     begin,
@@ -258,3 +260,20 @@ def test_size_limits_apply_to_a_spec_that_is_only_stored_in_a_preview() -> None:
     tx.update(make_stack("shop", oversized, expires_at_ns=1))
     with denied("has 33 items"):
         writes.check_writes(tx, None, None)
+
+
+DISGUISED = f"docker.io/{BUILTIN_REGISTRY}/bank/web:1"
+
+
+@pytest.mark.parametrize(
+    ("path", "value"),
+    [
+        ("image", DISGUISED),
+        ("pre_start", (Hook(command=("id",), image=DISGUISED),)),
+        ("mounts", (Mount(kind=MountKind.IMAGE, source=DISGUISED, target="/image"),)),
+    ],
+)
+def test_image_cannot_disguise_its_registry(path: str, value: object) -> None:
+    web = with_value(deployers.spec("shop_web"), f"task.run.{path}", value)
+    with pytest.raises((CallError, Rejected), match="is a registry"):
+        deployers.World().deploy(web)

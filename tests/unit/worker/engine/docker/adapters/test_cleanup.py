@@ -14,7 +14,9 @@ from unittest import mock
 import pytest
 
 from skep.domain.base import SECOND_NS
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.container import PullPolicy
+from skep.errors import Rejected
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, WallNs
 from skep.worker.engine.docker.adapters.api import DockerApi
@@ -22,6 +24,7 @@ from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, Con
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.records import TASK_LABEL
+from skep.worker.engine.protocol import Offer
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd
 from tests.support.images import Image, make_image
@@ -300,5 +303,28 @@ def test_containers_of_unknown_tasks_are_removed(
         await harness.cleaner.clean()
         remaining = {container["Id"] for container in harness.engine.containers()}
         assert remaining == {containers["known"], containers["other"], containers["running"]}
+
+    run_with_harness(engine, tmp_path, body)
+
+
+@pytest.mark.parametrize("is_builtin", [True, False])
+def test_restricted_image_is_not_available_under_another_name(
+    engine: Dockerd, tmp_path: Path, is_builtin: bool
+) -> None:
+    image = make_image({"canary": b"restricted"})
+
+    async def body(harness: Harness) -> None:
+        images, server = harness.images, harness.registry.server
+        name = harness.registry.put("bank/web", "1", image)
+        login = RegistryCredentials(server=f"bank@{server}", username="bank", password="canary")
+        offer = mock.AsyncMock(return_value=Offer(server, login, "bank/web"))
+        share, is_public = mock.AsyncMock(return_value=None), mock.AsyncMock(return_value=False)
+        images.offers = mock.Mock(offer=offer, share=share, is_public=is_public)
+        name, own = ("skep.internal/bank/web", None) if is_builtin else (name, login)
+        await images.ensure(name, image.digest, MISSING, own)
+        engine.call("POST", f"/images/{image.id}/tag?repo=alias&tag=1")
+        with pytest.raises(Rejected, match="is not present on this node"):
+            await images.ensure("alias:1", "", PullPolicy.NEVER, None)
+        assert (await images.ensure(name, image.digest, PullPolicy.NEVER, own)).id == image.id
 
     run_with_harness(engine, tmp_path, body)
