@@ -16,14 +16,13 @@ from zlib import crc32
 
 from skep.domain.base import Struct
 from skep.netproxy.core.deltamap import changed
+from skep.netproxy.dns.core.search import STACK_SEPARATOR, list_candidates
 from skep.netproxy.dns.core.wire import a_record
 
 # Maximum number of round-robin positions per scope. When it is reached, they are all reset.
 ROTATION_LIMIT = 4096
 # Larger than the number of tasks and services in a cluster. Each entry uses about 100 bytes.
 ADDRESS_CACHE_SIZE = 100_000
-# The ID of a zone that is limited to one stack is the network's ID, this character and the stack.
-STACK_SEPARATOR = "/"
 
 
 class Record(Struct, frozen=True, kw_only=True):
@@ -344,16 +343,11 @@ class ZoneStore:
     def _find(self, view: ScopeState, name: str) -> Entry | None:
         for zone in self._zones(view):
             if (entry := zone.entries.get(name)) is not None:
-                if not entry.record.is_fallback:
+                if "." not in name and not entry.record.is_fallback:
                     return entry
                 break
-        zones = [(id_, self.zones[id_]) for id_ in view.scope.networks if id_ in self.zones]
-        found = [(id_, zone.entries.get(name)) for id_, zone in zones]
-        found += [
-            (id_, zone.entries.get(name[: -len(zone.name) - 1]))
-            for id_, zone in zones
-            if name.endswith(f".{zone.name}")
-        ]
+        zones = [(id_, self.zones[id_].name) for id_ in view.scope.networks if id_ in self.zones]
+        found = [(i, self.zones[i].entries.get(key)) for i, key in list_candidates(zones, name)]
         matches = [(id_, entry) for id_, entry in found if entry is not None]
         index = select_match([(id_, entry.record) for id_, entry in matches])
         return None if index is None else matches[index][1]

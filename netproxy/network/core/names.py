@@ -36,14 +36,8 @@ from skep.netproxy.core.addressing import Addressing, KernelAddressing
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
-from skep.netproxy.dns.core.zones import (
-    STACK_SEPARATOR,
-    NetworkZone,
-    Record,
-    key_of,
-    merge,
-    select_match,
-)
+from skep.netproxy.dns.core.search import STACK_SEPARATOR, list_candidates
+from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge, select_match
 from skep.netproxy.network.core.member_names import (
     build_canary_records,
     build_member_records,
@@ -368,13 +362,9 @@ def lookup(
 
     As with the DNS server, the name may be qualified with the network's name.
     """
-    key = key_of(name)
-    ordered = [(zone_id, zones[zone_id]) for zone_id in order if zone_id in zones]
-    candidates = [(zone_id, zone.records.get(key)) for zone_id, zone in ordered]
-    candidates += [
-        (zone_id, zone.records.get(key.removesuffix(f".{zone.name.lower()}")))
-        for zone_id, zone in ordered
-    ]
+    ordered = [(zone_id, zones[zone_id].name.lower()) for zone_id in order if zone_id in zones]
+    keys = [(NetworkId(zone_id), key) for zone_id, key in list_candidates(ordered, key_of(name))]
+    candidates = [(zone_id, zones[zone_id].records.get(key)) for zone_id, key in keys]
     matches = [(zone_id, record) for zone_id, record in candidates if record is not None]
     return None if (index := select_match(matches)) is None else matches[index]
 

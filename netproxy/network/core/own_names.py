@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from skep.domain.base import NetworkId, ServiceId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.netproxy.dns.core.search import TASK_SEPARATOR
 from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of
 from skep.netproxy.network.core.attachments import zones_of
 from skep.netproxy.network.core.names import lookup
@@ -79,7 +80,7 @@ def _build_zones(
             if ordered == own or (request.has_health_check and not match[1].reverse):
                 records[key] = Record(name=key, addresses=ordered, reverse=False, is_ordered=True)
         yield NetworkZone(
-            network_id=f"{request.task_id}@{network.network_id}",
+            network_id=f"{request.task_id}{TASK_SEPARATOR}{network.network_id}",
             name=zones[network.network_id].name,
             records=records,
         )

@@ -256,3 +256,25 @@ def test_scope_diff_lists_changed_and_removed_scopes() -> None:
     moved = Listen(scope=scope("b", "net"), address="127.0.0.2")
     before, after = {"a": a, "b": b, "c": c}, {"a": a, "b": moved}
     assert protocol.scope_changes(before, after) == ((moved,), ("c",))
+
+
+@pytest.mark.parametrize("own", [(), ("front/shop", "back/shop")])
+def test_alias_on_another_network_does_not_take_a_qualified_name(own: tuple[str, ...]) -> None:
+    db, alias = record("db", "10.1.0.5"), record("db.back", "10.0.0.9")
+    names = make_names(
+        zone("front", alias, record("db", "10.0.0.9"), record("pg.back", "10.0.0.9")),
+        zone("back", db),
+        NetworkZone(network_id="back/shop", name="back", records=merge([db])),
+    )
+    client_scope = Scope(scope_id="s", networks=(*own, FRONT.network_id, BACK.network_id))
+    assert find(names, client_scope, "db.back") == db.addresses
+    assert find(names, client_scope, "db") == (db if own else alias).addresses
+    assert find(names, client_scope, "pg.back") == alias.addresses
+
+
+@pytest.mark.parametrize("zone_id", ["back/shop", "task@back"])
+def test_qualified_name_does_not_take_an_own_alias(zone_id: str) -> None:
+    alias = record("web.front", "10.1.0.7")
+    names = make_names(FRONT, NetworkZone(network_id=zone_id, name="back", records=merge([alias])))
+    client_scope = Scope(scope_id="s", networks=(zone_id, FRONT.network_id))
+    assert find(names, client_scope, "web.front") == alias.addresses
