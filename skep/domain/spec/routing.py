@@ -136,11 +136,14 @@ class _RoutingBuilder:
         by_key = {key.lower(): value for key, value in labels}
         if by_key.get("traefik.enable", "true").lower() != "true":
             return
+        # Traefik ignores case in the names of routers.
+        spellings: dict[str, str] = {}
         for key, value in labels:
             _, *path = key.split(".")
             kind = tuple(part.lower() for part in path[:2])
             if kind == _ROUTERS and len(path) > 3:
-                router = self._routers.setdefault(path[2], _Router())
+                name = spellings.setdefault(path[2].lower(), path[2])
+                router = self._routers.setdefault(name, _Router())
                 router.fields[".".join(path[3:]).lower()] = _OLD_REFERENCE.sub("@swarm", value)
             elif kind == _SERVICES and len(path) > 3:
                 self._add_service(path[2], [part.lower() for part in path[3:]], value)
@@ -207,6 +210,10 @@ class _RoutingBuilder:
         }
         if len(routers) < len(self._routers):
             self._note("the ingress router has no dashboard")
+        # Traefik would route the service's name to these, although nobody has claimed that host.
+        for name in [name for name, router in routers.items() if not router.fields.get("rule")]:
+            self._note(f"router {name[:40]!r} is ignored because it has no rule")
+            del routers[name]
         ports = self._ports() if routers else ()
         labels = dict(self._others)
         if ports:

@@ -257,3 +257,16 @@ def test_long_and_unusual_names_are_abbreviated_and_stay_distinct() -> None:
     routers = {label.split(".")[3] for label in resolved if label.startswith(R)}
     assert len(routers) == len(names)
     assert all(len(name) <= 84 and not {*name} & {*"~@"} for name in routers)
+
+
+@pytest.mark.parametrize("fields", [{}, {"rule": ""}])
+def test_router_without_a_rule_does_not_reach_traefik(fields: dict[str, str]) -> None:
+    routing = routing_of(spec("wiki", SHOP, priority="9", **fields))
+    assert routing.labels == routing_of(spec("wiki", SHOP)).labels
+    assert routing.notes == ("router 'web' is ignored because it has no rule",)
+
+
+def test_router_keeps_labels_that_spell_its_name_differently() -> None:
+    labels = ((f"{R}.Web.middlewares", "auth"), (f"{R}.web.rule", "Host(`a.org`)"))
+    routed = dict(routing_of(replace(spec("a"), labels=labels)).labels)
+    assert (routed[f"{R}.Web.middlewares"], routed[f"{R}.Web.rule"]) == ("auth", "Host(`a.org`)")
