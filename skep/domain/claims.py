@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from skep.domain.base import Pairs, ServiceId, pairs
 from skep.domain.rows.objects import Service
+from skep.domain.spec import patterns
 from skep.domain.spec.routing import TO_HTTPS, Routing, routing_of
 from skep.domain.spec.rules import Claim, Requests, alternatives, key_of, rule_of
 from skep.domain.spec.service import ServiceSpec
@@ -32,6 +33,9 @@ _CACHE_SIZE = 4096
 # Matches only plain host names. Anything else may contain escapes, which Traefik would resolve.
 _HOST = re.compile(r"Host\(`([a-z0-9._-]+)`\)")
 ALL_HOSTS = "*"
+_HOST_MATCHER = re.compile(r"(Host|HostRegexp)\(`(.*)`\)", re.DOTALL)
+# The longest name that DNS allows.
+_HOST_LENGTH_LIMIT = 253
 # Traefik priorities are 64-bit integers, and `int` raises ValueError for thousands of digits.
 _DIGITS_LIMIT = 20
 # Traefik repeats a name in about 17 lines of every metric series.
@@ -69,6 +73,8 @@ class _Router(NamedTuple):
     priority: str
     is_redirect: bool
     requests: tuple[Requests, ...]
+    rule_length: int
+    is_old_syntax: bool
 
 
 def to_claimant(service: Service) -> Claimant:
@@ -95,6 +101,78 @@ def hosts_of(spec: ServiceSpec) -> frozenset[str]:
     The result includes `ALL_HOSTS` if a rule is not limited to a host.
     """
     return _hosts_of(routing_of(spec))
+
+
+def open_routes_of(spec: ServiceSpec) -> frozenset[tuple[object, ...]]:
+    """Return a value for each route of a service that is not limited to a named host.
+
+    The value changes whenever the route could win other requests, such as with a new priority.
+    """
+    return frozenset(
+        (
+            frozenset(requests.values()),
+            router.entry_points,
+            router.is_old_syntax,
+            router.priority,
+            # Traefik's default priority, which also replaces a priority of 0.
+            0 if router.priority.startswith(tuple("123456789")) else router.rule_length,
+        )
+        for router, requests in _list_open_routes(routing_of(spec).labels)
+    )
+
+
+def serves_by_wildcard(spec: ServiceSpec, host: str) -> bool:
+    """Return whether a service serves a host through a wildcard or a regular expression.
+
+    Catch-all routes do not count. These are the routes that would also match the host if it were in
+    an unrelated domain. An expression that is too complex to evaluate counts.
+    """
+    routes = _list_open_routes(routing_of(spec).labels)
+    if not routes or len(host) > _HOST_LENGTH_LIMIT:
+        return False
+    labels = host.split(".")
+    unrelated = ".".join((*labels[:-2], *("q" * len(label) for label in labels[-2:])))
+    return any(
+        _match_host(router, requests, host) is not False
+        and _match_host(router, requests, unrelated) is not True
+        for router, requests in routes
+    )
+
+
+def claimed_at_ns(service: Service, host: str) -> int:
+    """Return when a service last claimed requests that may be for a host."""
+    claims = (c for c in service.claims if set(_HOST.findall(c.requests)) <= {host})
+    return max((claim.since_ns for claim in claims), default=service.created_at_ns)
+
+
+def list_requests_for(spec: ServiceSpec, host: str) -> list[str]:
+    """Return the keys of a service's requests that name a host."""
+    return sorted(key for key in _keys(routing_of(spec).labels) if f"Host(`{host}`)" in key)
+
+
+@functools.lru_cache(_CACHE_SIZE)
+def _list_open_routes(labels: Pairs) -> tuple[tuple[_Router, Requests], ...]:
+    return tuple(
+        (router, requests)
+        for router in _routers(labels)
+        for requests in router.requests
+        if not any(map(_HOST.fullmatch, requests))
+    )
+
+
+def _match_host(router: _Router, requests: Requests, host: str) -> bool | None:
+    """Return whether a host meets a route's conditions on hosts, or None if that is unknown."""
+    results: set[bool | None] = set()
+    for key, text in requests.items():
+        if (matcher := _HOST_MATCHER.fullmatch(key)) is None:
+            continue
+        value = matcher[2].replace("\\\\", "\\") if text.endswith('")') else matcher[2]
+        if matcher[1] == "Host":
+            results.add(value in (ALL_HOSTS, f"*.{host.partition('.')[2]}"))
+        else:
+            expression = patterns.from_template(value) if router.is_old_syntax else value
+            results.add(patterns.search(expression, host))
+    return False if False in results else None if None in results else True
 
 
 def count_routes(spec: ServiceSpec) -> int:
@@ -210,6 +288,8 @@ def _routers(labels: Pairs) -> tuple[_Router, ...]:
                 for used in router.get("middlewares", "").split(",")
             ),
             requests=alternatives(router["rule"]),
+            rule_length=len(router["rule"]),
+            is_old_syntax=router.get("rulesyntax") == "v2",
         )
         for name, router in fields.items()
         if "rule" in router

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
-from skep.domain.claims import hosts_of
+from skep.domain.claims import ALL_HOSTS, hosts_of, open_routes_of
 from skep.domain.members import find_slot_in_name
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
@@ -110,9 +110,15 @@ class Owners:
         """The services that claim each hostname, cached on first access."""
         services: dict[str, list[Service]] = {}
         for service in self.before.all(Service):
-            for host in hosts_of(service.spec):
+            for host in hosts_of(service.spec) - {ALL_HOSTS}:
                 services.setdefault(host, []).append(service)
         return services
+
+    @cached_property
+    def services_with_open_routes(self) -> Sequence[tuple[Service, str | None]]:
+        """The services with routes that are not limited to named hosts, and their stacks."""
+        rows = (row for row in self.before.all(Service) if open_routes_of(row.spec))
+        return [(row, self.stack_of(row)) for row in rows]
 
     @cached_property
     def services_by_stack(self) -> Mapping[str, Sequence[Service]]:

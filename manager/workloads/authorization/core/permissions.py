@@ -38,6 +38,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
 from skep.manager.orchestration.services.revisions import same_tasks, spec_of
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
+from skep.manager.workloads.authorization.core.hosts import check_hosts
 from skep.manager.workloads.authorization.core.naming import check_label, check_name
 from skep.manager.workloads.authorization.core.ownership import (
     Owners,
@@ -48,7 +49,7 @@ from skep.manager.workloads.authorization.core.ownership import (
     describe_user,
 )
 from skep.manager.workloads.authorization.core.restrictions import list_restrictions, process_use
-from skep.manager.workloads.authorization.core.spec_permissions import check_hosts, check_spec
+from skep.manager.workloads.authorization.core.spec_permissions import check_spec
 from skep.manager.workloads.resources.core.volumes import only_changes_removed_volumes
 
 # Rows that are written as a side effect of other changes.

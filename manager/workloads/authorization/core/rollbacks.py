@@ -1,7 +1,8 @@
 """Authorizes the revisions that automatic rollbacks and aborted releases restore.
 
-An admin's spec can always be restored. A deployer's spec is authorized as if that deployer
-submitted it now, no matter whose update has failed, because deployers can make an update fail.
+A deployer's spec is authorized as if that deployer submitted it now, no matter whose update has
+failed, because deployers can make an update fail. An admin's spec is exempt from that, but no spec
+may take back a hostname that another stack has claimed since.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners, denied
 from skep.manager.workloads.authorization.core.permissions import stack_deployer
 from skep.manager.workloads.authorization.core.restrictions import list_data_restrictions
@@ -20,9 +22,13 @@ from skep.manager.workloads.authorization.core.spec_permissions import check_spe
 
 def find_rollback_denial(view: View, service: Service, revision: Revision) -> str:
     """Return why a revision of a service may not be restored, or "". See `RollbackGuard`."""
+    # A rollback is not on trial, and so starts no further tasks with the current spec.
+    restored = replace(service, spec=revision.spec, update=None)
     try:
-        # A rollback is not on trial, and so starts no further tasks with the current spec.
-        restored = replace(service, spec=revision.spec, update=None)
+        check_restored_hosts(Owners(view), service, restored)
+    except CallError as error:
+        return error.message
+    try:
         check_restored(view, service, restored, revision.spec_author)
     except CallError as error:
         return f"revision {revision.number} is a deployer's, and {error.message}"

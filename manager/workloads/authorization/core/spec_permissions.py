@@ -1,4 +1,4 @@
-"""Authorizes a change to a service's spec, including its hostnames.
+"""Authorizes a change to a service's spec.
 
 Users can always scale and restart the services in their stacks, and roll them back to an admin's
 revision. For any other change, the new spec must be free of restrictions; see `restrictions`.
@@ -7,7 +7,6 @@ revision. For any other change, the new spec must be free of restrictions; see `
 from __future__ import annotations
 
 from skep.domain.base import replace
-from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.options.option import with_value
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Object, Service
@@ -22,8 +21,6 @@ from skep.manager.orchestration.services.revisions import (
 from skep.manager.workloads.authorization.core.ownership import (
     Owners,
     denied,
-    describe_limits,
-    describe_row,
 )
 from skep.manager.workloads.authorization.core.restrictions import (
     list_restrictions,
@@ -84,26 +81,3 @@ def _check_exposed_tasks(owners: Owners, user: User, service: Service, after: Se
                 f"only admins may change the ports or routes of service {service.name!r} while it "
                 f"has tasks with {restriction.description}; apply the other changes first"
             )
-
-
-def check_hosts(user: User, before: Object | None, after: Service, owners: Owners) -> None:
-    """Reject hostnames that are in use by other users' stacks.
-
-    A service may keep its existing hostnames, because an admin may have allowed it to share them.
-    """
-    if user.covers(""):
-        return
-    new = hosts_of(after.spec) - (hosts_of(before.spec) if isinstance(before, Service) else set())
-    if ALL_HOSTS in new:
-        raise denied(
-            f"{describe_limits(user)}; service {after.name!r} has a route that matches all hosts"
-        )
-    for host in sorted(new):
-        for service in owners.services_by_host.get(host, ()):
-            stack = owners.stack_of(service)
-            if stack is None or not user.covers(stack):
-                raise denied(
-                    f"{describe_limits(user)}; service {after.name!r} requests the host {host}, "
-                    f"which is in use by {describe_row(service, stack)}: use another name or ask "
-                    "an admin"
-                )

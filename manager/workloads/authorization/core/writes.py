@@ -26,6 +26,8 @@ from skep.manager.workloads.authorization.core import (
     rollbacks,
     spec_limits,
 )
+from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
+from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.resources.core import quotas, restarts
 
@@ -115,6 +117,7 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
     be allowed both for the author and for a deployer of the stack.
     """
     assert stack.update is not None, stack.id
+    owners = Owners(step)
     for old, new in step.rows():
         if not isinstance(new, Service):
             continue
@@ -126,6 +129,7 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
             _check_as(step, before, _find_user(before, caller, stack))
             permissions.check_service(step, permissions.stack_deployer(stack.name), old, new)
         previous = old if isinstance(old, Service) else None
+        check_restored_hosts(owners, previous, new)
         row = step.get(Revision, revision_id(new.id, new.revision))
         if row is not None and (previous is None or previous.revision != new.revision):
             rollbacks.check_restored(step, previous, new, row.spec_author)

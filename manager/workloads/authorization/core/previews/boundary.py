@@ -6,7 +6,7 @@ import posixpath
 from functools import cached_property
 
 from skep.domain.base import lookup
-from skep.domain.claims import hosts_of
+from skep.domain.claims import hosts_of, open_routes_of
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Cluster, Network, ProcessPolicy, Service, Volume
@@ -18,6 +18,7 @@ from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.previews import find_allowances
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.authorization.core.hosts import list_wildcard_holders
 
 TIME_ZONE_FILES = frozenset(("/etc/localtime", "/etc/timezone"))
 """Host files that any preview may mount read-only."""
@@ -69,7 +70,9 @@ class Boundary:
             is_prefixed = self.name.endswith(f"-{first}")
         else:
             is_prefixed = first == self.preview.name
-        return is_prefixed and host not in self._hosts_of_others
+        if not is_prefixed or host in self._hosts_of_others:
+            return False
+        return not list_wildcard_holders(self._others_with_open_routes, host, self.name)
 
     def owns_volume(self, service: ServiceSpec, source: str) -> bool:
         """Return whether all possible expansions of `source` are exclusive to the preview."""
@@ -142,6 +145,11 @@ class Boundary:
             for mount in service.spec.task.run.mounts
             if mount.source.startswith(self.prefix)
         }
+
+    @cached_property
+    def _others_with_open_routes(self) -> list[tuple[Service, str]]:
+        rows = (row for row in self._other_services if open_routes_of(row.spec))
+        return [(row, stack_name(self.view, row)) for row in rows]
 
     @cached_property
     def _hosts_of_others(self) -> frozenset[str]:
