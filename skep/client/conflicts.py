@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from skep.client.cluster import Cluster
 from skep.client.objects import Services
-from skep.domain.claims import find_conflicts, to_claimant
+from skep.domain.claims import (
+    find_conflicts,
+    hosts_of,
+    list_requests_for,
+    serves_by_wildcard,
+    to_claimant,
+)
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import format_requests
@@ -40,13 +47,53 @@ async def fetch_shadowed_routes(services: Services, specs: Iterable[ServiceSpec]
 
 
 async def route_warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list[str]:
-    """Return a warning for each shadowed route of the services that were just deployed."""
-    return [
+    """Return a warning for each request for these services' hosts that is routed elsewhere.
+
+    The specs belong to one stack, and are either planned or were just deployed.
+    """
+    names = {spec.name: spec for spec in specs}
+    routed = {name: spec for name, spec in names.items() if routing_of(spec).labels}
+    if not routed:
+        return []
+    services = [view.service for view in await cluster.services.list()]
+    shadowed = find_shadowed_routes(services)
+    lines = [
         f"{requests} is routed to {winner}, which takes precedence over {name}; see 'skep service "
         f"why {name}'"
-        for name, routes in (await fetch_shadowed_routes(cluster.services, specs)).items()
-        for requests, winner in sorted(routes.items())
+        for name in sorted(routed.keys() & shadowed.keys())
+        for requests, winner in sorted(shadowed[name].items())
     ]
+    own = {to_claimant(service).stack for service in services if service.name in names} - {""}
+    shared = [
+        (other, *item)
+        for other in services
+        if not (other.name in names or other.is_removing or to_claimant(other).stack in own)
+        for item in _find_shared_hosts(routed, other, shadowed)
+    ]
+    stacks = {row.id: row.name for row in await cluster.stacks.list()} if shared else {}
+    for other, name, host, routes in shared:
+        stack = stacks.get(other.stack_id) if other.stack_id else to_claimant(other).stack
+        lines.append(
+            f"skep: warning: {name} shares the host {host} with {other.name}"
+            f"{f' of stack {stack}' if stack else ''}, which serves {min(routes)}"
+            f"{' and more' if len(routes) > 1 else ''}; if this is not intended, remove that "
+            f"route from {other.name}"
+        )
+    return lines
+
+
+def _find_shared_hosts(
+    specs: Mapping[str, ServiceSpec], other: Service, shadowed: ShadowedRoutes
+) -> Iterator[tuple[str, str, set[str]]]:
+    """Yield a service's name, one of its hosts, and the routes of `other` for that host.
+
+    Routes that are in conflict are omitted, because they are reported separately.
+    """
+    for host, (name, spec) in itertools.product(sorted(hosts_of(other.spec)), specs.items()):
+        if host in hosts_of(spec) or serves_by_wildcard(spec, host):
+            routes = set(map(format_requests, list_requests_for(other.spec, host)))
+            if routes := routes - {*shadowed.get(name, ()), *shadowed.get(other.name, ())}:
+                yield name, host, routes
 
 
 def route_findings(shadowed: ShadowedRoutes, name: str) -> list[Observation]:

@@ -14,6 +14,7 @@ import yaml
 
 from skep import client, stackfile
 from skep.client import Cluster
+from skep.client.conflicts import route_warnings
 from skep.domain.base import Struct
 from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import ResolveImage
@@ -301,8 +302,13 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
     plan = await send(cluster.stacks.plan)
     services = await compute(_describe_services, plan)
     prune = " --prune" if should_prune else ""
+    routes = await route_warnings(cluster, stack.spec.services)
     return Plan(
-        effects=(*_describe_effects(plan), *await _read_storage_notes(cluster, plan)),
+        effects=(
+            *_describe_effects(plan),
+            *await _read_storage_notes(cluster, plan),
+            *(line.removeprefix("skep: warning: ") for line in routes),
+        ),
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
         is_dangerous=_removes_services(plan),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},

@@ -12,7 +12,7 @@ from skep.cli.files.stack_loading import check_name, stack_reader
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
-from skep.client import ClientError, Cluster
+from skep.client import ClientError, Cluster, conflicts
 from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
@@ -36,6 +36,8 @@ def plan(options: StackPlanOptions) -> None:
         specs = [service.new for service in response.services if service.new is not None]
         unchanged = {s.name for s in response.services if s.change is PlannedChange.NONE}
         changed = [spec for spec in specs if spec.name not in unchanged]
+        for line in await conflicts.route_warnings(cluster, specs):
+            output.note(line)
         await storage_notes.print_placement(cluster, changed, specs)
         if response.is_changed:
             raise SystemExit(Exit.CHANGES)

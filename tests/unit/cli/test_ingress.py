@@ -142,3 +142,18 @@ def test_containerized_router_does_not_need_a_local_traefik(
     )
     shell.skep("ingress enable --engine docker -d")
     assert shell.out == "ingress\n"
+
+
+def test_plan_and_deploy_name_the_stack_that_serves_part_of_a_host(shell: Shell) -> None:
+    early = shell.file("services: {web: {command: serve, x-http: hr.org/login}}")
+    assert shell.skep(f"stack deploy -d -c {early} early") == 0
+    stack = shell.file(
+        "services: {web: {command: serve, x-http: hr.org}, api: {command: a, x-http: hr.org/api}}"
+    )
+    for command in ("plan", "deploy -d"):
+        shell.skep(f"stack {command} -c {stack} hr")
+        assert (
+            "hr_web shares the host hr.org with early_web of stack early, which serves "
+            "hr.org/login; if this is not intended, remove that route from early_web"
+        ) in shell.err
+        assert "with hr_" not in shell.err
