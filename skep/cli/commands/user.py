@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
 from collections.abc import Iterable, Mapping
@@ -12,6 +13,7 @@ from typing import Any
 import msgspec
 
 from skep.cli.cluster import session
+from skep.cli.cluster.borrowers import list_borrowers
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
@@ -28,6 +30,7 @@ from skep.cli.terminal import output
 from skep.cli.views import table
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.client.errors import PermissionDenied
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
@@ -194,6 +197,13 @@ async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
     """Remove users."""
     for name in options.names:
         print((await cluster.users.remove(name)).name, flush=True)
+    # Admins who have removed themselves can no longer list anything.
+    with contextlib.suppress(PermissionDenied):
+        if names := await list_borrowers(cluster, options.names):
+            output.note(
+                "these services of removed users keep running, and use other stacks' objects: "
+                f"{', '.join(names)}; review them, and remove them with 'skep service rm NAME'"
+            )
 
 
 def _output_path(options: UserCreateOptions | UserRotateOptions) -> Path:

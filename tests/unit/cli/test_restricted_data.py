@@ -145,6 +145,23 @@ def test_data_of_two_stacks_requires_access_to_both(shell: Shell) -> None:
     succeed(shell, "backup restore files_copy -y")
 
 
+@pytest.mark.parametrize("author", ["bert", "olga"])
+def test_removing_a_user_names_their_services_that_use_other_stacks(
+    shell: Shell, author: str
+) -> None:
+    deploy(shell, BANK % shell.file("canary"), "bank")
+    shell.cluster.act_as("bert")
+    deploy(shell, PLAIN)
+    shell.cluster.act_as(author)
+    deploy(shell, READER % "bank_data", "files2")
+    shell.cluster.act_as("olga")
+    succeed(shell, "user rm bert")
+    assert ("other stacks' objects: files2_reader;" in shell.err) == (author == "bert")
+    shell.cluster.act_as("anna")
+    succeed(shell, "service scale files2_reader=0")
+    assert shell.skep("service scale files2_reader=1") == (5 if author == "bert" else 0), shell.err
+
+
 def test_restore_in_place_does_not_restrict_a_volume_that_deployers_could_mount(
     shell: Shell,
 ) -> None:

@@ -37,6 +37,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
 from skep.manager.orchestration.services.revisions import same_tasks, spec_of
+from skep.manager.workloads.authorization.core import starts
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
 from skep.manager.workloads.authorization.core.hosts import check_hosts
 from skep.manager.workloads.authorization.core.naming import check_label, check_name
@@ -101,8 +102,10 @@ def check_writes(tx: Transaction, user: User) -> None:
             _check_certificate(user, after)
         if isinstance(after, Volume):
             _check_options(user, after)
+    starts.check_writes(tx, user, owners)
     for existing, service in _find_stored_specs(tx):
         check_service(tx, user, existing, service, owners)
+        starts.check_stored(owners, user, existing, service.spec)
 
 
 def check_service(
@@ -175,7 +178,7 @@ def check_access(view: View, user: User, service: Service, action: str) -> None:
     """Raise CallError (PERMISSION_DENIED) unless the user could have deployed a service's spec.
 
     Everything that runs in a service or reads from it must pass this check. Only reading its logs
-    and metrics, and scaling, restarting, rolling back and removing it are exempt.
+    and metrics, and scaling, restarting, rolling back and removing it are exempt; see `starts`.
 
     Args:
         view: The cluster state.

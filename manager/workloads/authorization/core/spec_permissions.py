@@ -1,7 +1,7 @@
 """Authorizes a change to a service's spec.
 
-Users can always scale and restart the services in their stacks, and roll them back to an admin's
-revision. For any other change, the new spec must be free of restrictions; see `restrictions`.
+Users can roll the services in their stacks back to an admin's revision, and `starts` authorizes
+scaling and restarts. For any other change, the new spec must be free of `restrictions`.
 """
 
 from __future__ import annotations

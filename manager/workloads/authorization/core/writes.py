@@ -3,7 +3,7 @@
 Both go through `check_writes`. A deferred write is checked against the state at that time, so it
 fails if its author has since been removed or has run out of quota. Two kinds are exempt because
 they must always succeed: finishing a removal, and restoring a previously deployed spec, which only
-`rollbacks` checks.
+`rollbacks` and `starts` check.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from skep.manager.workloads.authorization.core import (
     permissions,
     rollbacks,
     spec_limits,
+    starts,
 )
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners
@@ -133,6 +134,10 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
         row = step.get(Revision, revision_id(new.id, new.revision))
         if row is not None and (previous is None or previous.revision != new.revision):
             rollbacks.check_restored(step, previous, new, row.spec_author)
+    if caller.identity.role.is_limited:
+        # Deployers can make an update fail, and its rollback may restore a higher replica count.
+        user = before.get(User, caller.identity.name) or permissions.stack_deployer(stack.name)
+        starts.check_writes(step, user, Owners(step))
 
 
 def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
