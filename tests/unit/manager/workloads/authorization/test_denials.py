@@ -113,7 +113,7 @@ def test_rollback_restores_a_restricted_target_only_from_an_unconfined_revision(
     service = make_service(AS_PROCESS, revision=2)
 
     def roll_back(principal: Principal) -> None:
-        tx = begin(SHOP, service, make_revision(spec, principal=principal))
+        tx = begin(SHOP, service, make_revision(spec, principal=principal, spec_author=principal))
         permissions.check_service(tx, ANNA, service, replace(service, spec=spec))
 
     roll_back(CLUSTER_PRINCIPAL)
