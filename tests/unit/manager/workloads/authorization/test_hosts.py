@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from skep.domain.base import ServiceId, pairs, replace
@@ -139,8 +141,8 @@ def test_stack_rollback(rule: str, other: str, is_deployers: bool, is_shared: bo
         id=ServiceId("new"), name="shop_web", spec=routed("shop_web", rule), stack_id=stack.id
     )
     for check in (
-        lambda: writes.check_deferred_step(step, world.tables, stack, caller, rollback=True),
-        lambda: check_restored_hosts(Owners(world.tables), None, recreated),
+        partial(writes.check_deferred_step, step, world.tables, stack, caller, rollback=True),
+        partial(check_restored_hosts, Owners(world.tables), None, recreated),
     ):
         if is_shared:
             check()
