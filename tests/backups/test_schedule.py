@@ -138,7 +138,8 @@ def test_failed_backups_never_count_or_displace_a_good_one(shop: Shop) -> None:
     assert "unreachable" in shop.fail()
     shop.s3.start()
     shop.assert_only(good)
-    shop.assert_only(shop.back_up())
+    # Retention keeps the latest dump until there is another dump.
+    shop.assert_only(shop.back_up(), good)
     assert shop.cluster.rows("backup", "ls", shop.name)[0]["status"] == "possibly inconsistent"
 
 
@@ -175,7 +176,7 @@ def test_damaged_pack_is_reported(shop: Shop, is_reused: bool) -> None:
     pack.write_bytes(content)
     shop.s3.start()
     if not is_reused:
-        shop.shell("echo changed > orders")
+        shop.shell(f"head -c {MIB} /dev/urandom > orders")
     assert "1 of the earlier backups" in (shop.fail() if is_reused else shop.fail("--check"))
     assert [row.is_corrupt for row in shop.backups] == ([True] if is_reused else [False, True])
     assert shop.cluster.rows("backup", "status", shop.volume)[0]["status"] == "damaged"
