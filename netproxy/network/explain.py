@@ -17,7 +17,8 @@ from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record
 from skep.netproxy.network.core.attachments import Attached, zones_of
-from skep.netproxy.network.core.names import lookup, network_of, owners
+from skep.netproxy.network.core.name_owners import owners
+from skep.netproxy.network.core.names import lookup, network_of
 from skep.runtime.env import Env
 
 # Probe only a sample of the endpoints, with a short timeout, because a user is waiting.

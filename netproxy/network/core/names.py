@@ -25,14 +25,12 @@ from dataclasses import dataclass
 
 from skep.domain.base import NetworkId, ServiceId, TaskId
 from skep.domain.messages.endpoints import (
-    LEADER_PREFIX,
-    MEMBERS_PREFIX,
     NetworkEntry,
     ServiceEndpoints,
 )
 from skep.domain.rows.datapaths import PathState
 from skep.domain.spec.service import EndpointMode
-from skep.netproxy.core.addressing import Addressing, KernelAddressing
+from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
@@ -41,7 +39,6 @@ from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge, sel
 from skep.netproxy.network.core.member_names import (
     build_canary_records,
     build_member_records,
-    list_base_names,
     merge_member_records,
 )
 from skep.netproxy.network.core.task_names import (
@@ -269,7 +266,7 @@ class _Network:
         assert actual == {key: r for key, r in records.items() if r is not None}
 
 
-def _aliases_on(service: ServiceEndpoints, network_id: NetworkId) -> list[str] | None:
+def aliases_on(service: ServiceEndpoints, network_id: NetworkId) -> list[str] | None:
     """Return a service's aliases on a network, or None if the service is not attached to it."""
     aliases = [item.aliases for item in service.networks if item.network_id == network_id]
     return list(dict.fromkeys(itertools.chain(*aliases))) if aliases else None
@@ -282,7 +279,7 @@ def _names_of(
     avoided: Mapping[PathKey, PathState],
 ) -> _ServiceNames:
     network_id = network.network_id
-    aliases = _aliases_on(service, network_id)
+    aliases = aliases_on(service, network_id)
     if aliases is None:
         hosts = find_hosts(addressing, service, network_id, ()) if service.is_removing else {}
         return _ServiceNames({}, {}, (), hosts, {}, service.stack) if hosts else _NO_NAMES
@@ -367,40 +364,3 @@ def lookup(
     candidates = [(zone_id, zones[zone_id].records.get(key)) for zone_id, key in keys]
     matches = [(zone_id, record) for zone_id, record in candidates if record is not None]
     return None if (index := select_match(matches)) is None else matches[index]
-
-
-def owners(
-    snapshot: ClusterSnapshot, network_id: NetworkId, name: str, stack: str = ""
-) -> list[tuple[ServiceEndpoints, bool]]:
-    """Return the services that own a name on a network, and whether it resolves to their VIP.
-
-    If `stack` is set, only that stack's services are considered.
-    """
-    key = name.lower()
-    plain = key.removeprefix("tasks.")
-    base = key.partition(".")[2] if key.startswith((MEMBERS_PREFIX, LEADER_PREFIX)) else None
-    by_alias, by_host, by_base = [], [], []
-    for service in sorted(snapshot.services.values(), key=lambda item: item.service_id):
-        aliases = _aliases_on(service, network_id)
-        if (aliases is None and not service.is_removing) or (stack and service.stack != stack):
-            continue
-        # Both data planes have the same names.
-        hosts = find_hosts(KernelAddressing(), service, network_id, ()).values()
-        if any(key == key_of(host.endpoint.name) or key in host.keys for host in hosts):
-            by_host.append((service, False))
-        if aliases is None:
-            continue
-        is_vip = plain == key and service.endpoint_mode is EndpointMode.VIP
-        if plain == service.name.lower():
-            return [(service, is_vip)]
-        if key in {item.name.lower() for item in service.endpoints}:
-            return [(service, False)]
-        if plain in map(str.lower, aliases):
-            by_alias.append((service, is_vip))
-        if base in list_base_names(service, aliases):
-            by_base.append((service, False))
-    named = [owner for owner in by_base if owner[0].name.lower() == base]
-    if named and (stack := named[0][0].stack):
-        by_alias = [owner for owner in by_alias if owner[0].stack == stack]
-        by_host = [owner for owner in by_host if owner[0].stack == stack]
-    return by_alias or by_host or named or by_base

@@ -23,11 +23,11 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import full_change, network_changes
 from skep.netproxy.dns.core.zones import NetworkZone, Scope
 from skep.netproxy.dns.core.zones import ZoneStore as ZoneNames
+from skep.netproxy.network.core.name_owners import owners
 from skep.netproxy.network.core.names import (
     ZoneBuilder,
     lookup,
     lookup_order,
-    owners,
     stack_zone,
 )
 from skep.netproxy.network.core.own_names import OwnZones

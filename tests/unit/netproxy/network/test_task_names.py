@@ -18,7 +18,8 @@ from skep.manager.orchestration.endpoints.core.projection import ServiceContext,
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.zones import Scope, ZoneStore
-from skep.netproxy.network.core.names import ZoneBuilder, lookup, lookup_order, owners
+from skep.netproxy.network.core.name_owners import owners
+from skep.netproxy.network.core.names import ZoneBuilder, lookup, lookup_order
 from tests.unit.netproxy.network.test_names_core import BACK, FRONT, service, snapshot
 
 VIP = "10.0.1.100"
