@@ -174,11 +174,22 @@ def test_restore_in_place_does_not_restrict_a_volume_that_deployers_could_mount(
     assert get_volume(shell, "files_data").restriction is None
 
 
-def test_restricted_backup_does_not_seed_a_preview(shell: Shell) -> None:
-    deploy(shell, PRIVILEGED + OFFER % "files_data")
+def test_backup_of_a_host_directory_does_not_seed_a_preview(shell: Shell) -> None:
+    deploy(shell, FILES % ("", "", HOST_DIRECTORY) + OFFER % "files_data")
     back_up(shell)
     succeed(shell, f"deploy files --preview pr-1 -c {shell.file(PLAIN)}")
     assert "belongs to a preview" in fail(shell, "backup restore files_data -y --preview pr-1")
+
+
+def test_admin_seeds_a_preview_from_an_offered_volume_of_an_admins_service(shell: Shell) -> None:
+    deploy(shell, PRIVILEGED + OFFER % "files_data")
+    back_up(shell)
+    succeed(shell, f"deploy files --preview pr-1 -c {shell.file(PLAIN)}")
+    shell.cluster.act_as("anna")
+    assert "only admins" in fail(shell, "backup restore files_data -y --preview pr-1")
+    shell.cluster.act_as("olga")
+    succeed(shell, "backup restore files_data -y --preview pr-1")
+    assert get_volume(shell, "files-pr-1_data").restriction is None
 
 
 def test_restriction_that_only_the_node_knows_survives_the_node(

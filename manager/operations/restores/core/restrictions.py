@@ -7,7 +7,9 @@ from __future__ import annotations
 from skep.domain.base import NodeId, replace
 from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.backups import Backup
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.spec.preview import READ_ONLY
 from skep.domain.tasktext import join_text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -15,13 +17,22 @@ from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.mounts import find_service
 from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.orchestration.services.previews import is_offered
 from skep.manager.orchestration.services.principals import is_in_preview
 from skep.manager.workloads.authorization.core import data
 
 
 def _find_inherited(view: View, part: RestorePart) -> DataRestriction | None:
+    """Return a backup's restriction, unless the target's users may mount its source anyway."""
     backup = view.get(Backup, part.backup_id)
-    return None if backup is None or backup.home_volume_id == part.volume_id else backup.restriction
+    if backup is None or backup.home_volume_id == part.volume_id:
+        return None
+    source = view.get(Volume, backup.home_volume_id)
+    if source is not None and data.restriction_of_volume(view, source) is None:
+        offer = f"volume:{source.name}{READ_ONLY}"
+        if is_offered(view, get_volume(view, part).stack, source.stack, offer):
+            return None
+    return backup.restriction
 
 
 def check_readers(view: View, restore: Restore, part: RestorePart) -> None:
