@@ -104,13 +104,13 @@ def discard_newer_state(
 
 
 def _follow_claims(
-    tx: Transaction, nodes: Sequence[Node], found: Sequence[_Claim], new_id: NewId
+    tx: Transaction, nodes: Sequence[Node], claims: Sequence[_Claim], new_id: NewId
 ) -> list[str]:
     """Pin slots to their latest eligible claims, and describe the data that is left unused."""
     # A slot may have moved between two of the nodes.
     latest: dict[tuple[str, int], _Claim] = {}
     reader, effects, ignored = RequirementsReader(tx), list[str](), set[str]()
-    for claim in (claim for claim in found if claim.service.spec.mode.is_counted):
+    for claim in (claim for claim in claims if claim.service.spec.mode.is_counted):
         if (requirements := reader.read(task := claim.build_task())) is None:
             continue
         if (reason := incompatibility(claim.node, requirements)) is None:
@@ -119,7 +119,7 @@ def _follow_claims(
             ignored.add(task.id)
             effects.append(
                 f"{task.name} would not use the data that {claim.node.name} reports, because it "
-                f"cannot run there ({reason.replace('1 node', 'that node')}); if it did run there, "
+                f"cannot run there ({reason}); if it did run there, "
                 "restore the node's labels, and otherwise remove the node"
             )
     for claim in latest.values():
