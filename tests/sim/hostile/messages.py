@@ -5,17 +5,15 @@ default.
 from __future__ import annotations
 
 import enum
-import functools
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-import msgspec
-
 from skep.api import codec
 from skep.api.methods import METHODS, Streamed
 from skep.domain.base import Struct
+from skep.domain.confidential import list_fields
 from skep.domain.identity import FORWARDED
 from skep.errors import CallError, StreamBroken
 from skep.runtime.env import Channel, Env, Stream
@@ -96,12 +94,6 @@ class MessageSource:
             return rng.choice(tuple(kind))
         values: Any = {bool: (False, True), int: NUMBERS, float: FLOATS, bytes: (b"", b"canary")}
         return rng.choice(values[kind])
-
-
-@functools.cache
-def list_fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
-    """Return the fields of a message type."""
-    return msgspec.structs.fields(kind)
 
 
 async def send(env: Env, channel: Channel, method: str, *frames: bytes) -> Outcome:

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from skep.api import codec
 from skep.domain.base import Struct, replace
-from tests.sim.hostile.messages import MessageSource, list_fields
+from skep.domain.confidential import list_fields
+from tests.sim.hostile.messages import MessageSource
 
 S = TypeVar("S", bound=Struct)
 
