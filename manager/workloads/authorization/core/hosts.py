@@ -41,7 +41,7 @@ def check_hosts(user: User, before: Object | None, after: Service, owners: Owner
 
 
 def check_restored_hosts(owners: Owners, old: Service | None, new: Service) -> None:
-    """Reject a rollback that takes back a hostname that another stack has claimed since.
+    """Reject a rollback that reclaims a hostname that another stack now uses.
 
     This also applies to an admin's spec, whose author could not know of the later claim. `old` is
     None if the rollback recreates the service.
@@ -60,7 +60,7 @@ def check_restored_hosts(owners: Owners, old: Service | None, new: Service) -> N
             continue
         if claimed_at_ns(service, host) >= _find_served_at_ns(owners, new, host):
             raise denied(
-                f"service {new.name!r} would take back the host {host}, which is now in use by "
+                f"service {new.name!r} would reclaim the host {host}, which is now in use by "
                 f"{describe_row(service, stack)}"
             )
 

@@ -2,7 +2,7 @@
 
 A deployer's spec is authorized as if that deployer submitted it now, no matter whose update has
 failed, because deployers can make an update fail. An admin's spec is exempt from that, but no spec
-may take back a hostname that another stack has claimed since.
+may reclaim a hostname that another stack now uses.
 """
 
 from __future__ import annotations

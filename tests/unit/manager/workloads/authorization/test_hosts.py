@@ -126,7 +126,7 @@ def test_service_rollback(rule: str, other: str, is_deployers: bool, is_shared: 
     service = world.service("shop_web")
     assert (service.spec == routed("shop_web", rule)) == is_shared
     assert service.update is not None
-    assert ("would take back the host" in str(service.update.message)) != is_shared
+    assert ("would reclaim the host" in str(service.update.message)) != is_shared
 
 
 @rollbacks
