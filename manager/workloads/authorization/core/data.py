@@ -52,12 +52,12 @@ def restriction_of_services(
     view: View, stack: str, services: Iterable[Service]
 ) -> DataRestriction | None:
     """Return what keeps a deployer of `stack` from deploying these services."""
-    owners, user, found = Owners(view), stack_deployer(stack), list[DataRestriction]()
+    owners, user, restrictions = Owners(view), stack_deployer(stack), list[DataRestriction]()
     for service in services:
         if (own_stack := owners.stack_of(service) or "") != stack:
-            found.append(DataRestriction(stacks=(own_stack,)))
-        found += (item.data for item in list_restrictions(owners, user, service))
-    return merge_restrictions(*found)
+            restrictions.append(DataRestriction(stacks=(own_stack,)))
+        restrictions += (item.data for item in list_restrictions(owners, user, service))
+    return merge_restrictions(*restrictions)
 
 
 def list_readers(view: View, volume: Volume) -> list[Service]:
