@@ -6,7 +6,6 @@ import contextlib
 import functools
 import logging
 import socket
-from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -33,12 +32,12 @@ log = logging.getLogger(__name__)
 # Limits per scope and event loop iteration, so that a busy scope cannot starve the others.
 BATCH = 64
 ACCEPTS_PER_TURN = 16
-# TCP is needed only for large responses, and each connection uses a file descriptor.
+# TCP is needed only for large responses, and each connection uses a file descriptor. At a limit,
+# the least recently used connection is closed, because it may be waiting for an unresponsive zone.
 SCOPE_CONNECTIONS_LIMIT = 64
 CONNECTIONS_LIMIT = 512
 CONNECTION_IDLE_S = 10.0
-# Per-connection limits on pending queries and unread responses.
-PIPELINE_LIMIT = 32
+# Per-connection limit on unread responses.
 UNSENT_LIMIT_BYTES = 4 * wire.MESSAGE_LIMIT_BYTES
 
 
@@ -57,7 +56,7 @@ class Server:
         self.loop = loop
         self.upstream = upstream
         self.resolver = LocalResolver(names)
-        self.connections: Counter[str] = Counter()  # TCP connections by scope
+        self.connections: dict[str, set[_Connection]] = {}  # by scope
         self._names = names
         self._served: dict[str, _ScopeServer] = {}
 
@@ -148,7 +147,7 @@ class _ScopeServer:
         self._server = server
         self._view = view
         self._scope_id = view.scope.scope_id
-        self._connections: set[_Connection] = set()
+        self._connections = server.connections[self._scope_id] = set()
         sockets.udp.setblocking(False)
         sockets.tcp.setblocking(False)
         server.loop.watch(sockets.udp.fileno(), self._on_readable)
@@ -171,6 +170,7 @@ class _ScopeServer:
             sock.close()
         for connection in tuple(self._connections):
             connection.close()
+        del self._server.connections[self._scope_id]
 
     def _on_readable(self, _: int) -> None:
         udp, view = self.sockets.udp, self._view
@@ -194,26 +194,23 @@ class _ScopeServer:
             self.sockets.udp.sendto(response, client)
 
     def _on_acceptable(self, _: int) -> None:
-        counts = self._server.connections
         for _ in range(ACCEPTS_PER_TURN):
             try:
                 client, _ = self.sockets.tcp.accept()
             except OSError:
                 return
-            is_full = len(self._connections) >= SCOPE_CONNECTIONS_LIMIT
-            if is_full or counts.total() >= CONNECTIONS_LIMIT:
-                client.close()
-                continue
-            self._connections.add(_Connection(self._server, self._view, client, self._on_closed))
-            counts[self._scope_id] += 1
+            self._make_space()
+            connection = _Connection(self._server, self._view, client, self._connections.discard)
+            self._connections.add(connection)
 
-    def _on_closed(self, connection: _Connection) -> None:
-        if connection in self._connections:
-            self._connections.discard(connection)
-            counts = self._server.connections
-            counts[self._scope_id] -= 1
-            if not counts[self._scope_id]:
-                del counts[self._scope_id]
+    def _make_space(self) -> None:
+        """Close a connection if this scope cannot have another."""
+        connections, scopes = self._connections, self._server.connections.values()
+        if len(connections) < SCOPE_CONNECTIONS_LIMIT:
+            if sum(map(len, scopes)) < CONNECTIONS_LIMIT:
+                return
+            connections = max(scopes, key=len)
+        min(connections, key=lambda connection: connection.used_at).close()
 
 
 class _Connection:
@@ -229,6 +226,7 @@ class _Connection:
         self._server = server
         self._view = view
         self._on_close = on_close
+        self.used_at = server.loop.now()
         self._forwarded: set[int] = set()
         self._stream = Stream(server.loop, client, self._on_data, self.close)
         self._idle: Timer = server.loop.call_later(CONNECTION_IDLE_S, self.close)
@@ -244,6 +242,7 @@ class _Connection:
         self._forwarded.clear()
 
     def _on_data(self, buffer: bytearray) -> None:
+        self.used_at = self._server.loop.now()
         self._idle.cancel()
         self._idle = self._server.loop.call_later(CONNECTION_IDLE_S, self.close)
         try:
@@ -257,11 +256,7 @@ class _Connection:
                 self._stream.write(wire.frame(result))
             elif result is not None:
                 self._forward(result)
-            is_over_limit = (
-                self._stream.unsent_bytes > UNSENT_LIMIT_BYTES
-                or len(self._forwarded) > PIPELINE_LIMIT
-            )
-            if is_over_limit or not self._stream.is_open:
+            if self._stream.unsent_bytes > UNSENT_LIMIT_BYTES or not self._stream.is_open:
                 self.close()
                 return
 

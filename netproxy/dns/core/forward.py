@@ -6,11 +6,14 @@ seconds is below the five-second timeout of resolvers in tasks, so they receive 
 
 A response is accepted only if it comes from the queried resolver (the adapter connects its
 sockets), matches the attempt's random port and ID, and repeats the question.
+
+The number of pending queries is limited. At a limit, a new query displaces the oldest queries of
+the busiest zone, so that a zone with unresponsive servers does not affect other names.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -27,6 +30,10 @@ TRIES = 2
 # Each pending query holds sockets, and one scope must not exhaust the global limit.
 OUTSTANDING_LIMIT = 1024
 SCOPE_LIMIT = 256
+# Finding the busiest zone scans a scope's queries once per label, so the search is limited in
+# depth, and its cost is shared by a batch of queries.
+ZONE_DEPTH_LIMIT = 6
+EVICTION_BATCH = 32
 
 _FAILURES = frozenset((Rcode.SERVFAIL, Rcode.REFUSED, Rcode.NOTIMP, Rcode.FORMERR))
 
@@ -117,7 +124,7 @@ class Forwarder:
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._pending: dict[int, _Pending] = {}
-        self._by_scope: Counter[str] = Counter()
+        self._by_scope: dict[str, dict[int, QueryReceived]] = {}  # oldest first
 
     @property
     def outstanding(self) -> int:
@@ -140,13 +147,24 @@ class Forwarder:
 
     def _start(self, request: QueryReceived) -> list[Effect]:
         assert request.key not in self._pending, request
-        is_full = len(self._pending) >= OUTSTANDING_LIMIT
-        if not request.resolvers or is_full or self._by_scope[request.scope_id] >= SCOPE_LIMIT:
+        if not request.resolvers:
             return [Finished(request.key, wire.failure(request.query, Rcode.SERVFAIL))]
+        evictions = self._make_space(request.scope_id)
         pending = _Pending(request, remaining=list(request.resolvers) * TRIES)
         self._pending[request.key] = pending
-        self._by_scope[request.scope_id] += 1
-        return self._query_next(request.now, pending)
+        self._by_scope.setdefault(request.scope_id, {})[request.key] = request
+        return evictions + self._query_next(request.now, pending)
+
+    def _make_space(self, scope_id: str) -> list[Effect]:
+        """Fail some pending queries if a scope cannot have another."""
+        requests = self._by_scope.get(scope_id, {})
+        if len(requests) < SCOPE_LIMIT:
+            if len(self._pending) < OUTSTANDING_LIMIT:
+                return []
+            requests = max(self._by_scope.values(), key=len)
+        zone = _find_busiest_zone(requests.values())
+        evicted = zone[: max(1, min(EVICTION_BATCH, len(zone) // 4))]
+        return [effect for old in evicted for effect in self._give_up(self._pending[old.key])]
 
     def _query_next(self, now: float, pending: _Pending) -> list[Effect]:
         send = self._send(pending, pending.remaining.pop(0), is_tcp=False)
@@ -210,14 +228,31 @@ class Forwarder:
         """Discard a query after its client has disconnected. Idempotent."""
         pending = self._pending.pop(key, None)
         if pending is not None:
-            self._by_scope[pending.request.scope_id] -= 1
-            if not self._by_scope[pending.request.scope_id]:
+            requests = self._by_scope[pending.request.scope_id]
+            del requests[key]
+            if not requests:
                 del self._by_scope[pending.request.scope_id]
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""
         assert len(self._pending) <= OUTSTANDING_LIMIT
-        assert self._by_scope == Counter(p.request.scope_id for p in self._pending.values())
+        assert all(0 < len(requests) <= SCOPE_LIMIT for requests in self._by_scope.values())
+        assert sum(map(len, self._by_scope.values())) == len(self._pending)
         for key, pending in self._pending.items():
             assert key == pending.request.key
             assert pending.live or pending.remaining or pending.next_at, key
+
+
+def _find_busiest_zone(requests: Collection[QueryReceived]) -> list[QueryReceived]:
+    """Return the queries of the most specific zone that has most of them, in the same order."""
+    zone = list(requests)
+    for depth in range(1, ZONE_DEPTH_LIMIT + 1):
+        children: dict[tuple[str, ...], list[QueryReceived]] = {}
+        for request in zone:
+            suffix = tuple(request.query.name.rsplit(".", depth)[-depth:])
+            children.setdefault(suffix, []).append(request)
+        busiest = max(children.values(), key=len)
+        if len(busiest) * 2 <= len(requests):
+            break
+        zone = busiest
+    return zone

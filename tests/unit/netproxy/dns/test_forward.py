@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import struct
 
@@ -186,24 +187,55 @@ def test_response_too_large_for_client_is_truncated() -> None:
     assert (message.is_truncated, message.identifier, message.answers) == (True, 77, ())
 
 
-def test_number_of_pending_queries_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forward, "OUTSTANDING_LIMIT", 5)
-    monkeypatch.setattr(forward, "SCOPE_LIMIT", 3)
-    core = Forwarder(random.Random(1))
-    parsed = wire.parse_query(QUERY)
-    keys = iter(range(100))
+class Flood:
+    """Queries that get no response."""
 
-    def is_accepted(scope_id: str) -> bool:
-        effects = core.step(QueryReceived(100.0, next(keys), scope_id, parsed, True, (FIRST,)))
-        core.check_invariants()
-        return isinstance(effects[0], Send)
+    def __init__(self) -> None:
+        self.core = Forwarder(random.Random(1))
+        self.pending: dict[int, tuple[str, str]] = {}
+        self._keys = itertools.count()
 
-    assert [is_accepted("greedy") for _ in range(5)] == [True, True, True, False, False]
-    assert [is_accepted("modest") for _ in range(3)] == [True, True, False]
-    core.drop(0)
-    core.drop(0)
-    assert [is_accepted("modest") for _ in range(2)] == [True, False]
-    assert core.outstanding == 5
+    def send(self, scope_id: str, name: str) -> None:
+        key, parsed = next(self._keys), wire.parse_query(query(name))
+        self.pending[key] = scope_id, name
+        for effect in self.core.step(QueryReceived(100.0, key, scope_id, parsed, True, (FIRST,))):
+            if isinstance(effect, Finished):
+                assert parse_response(effect.response).rcode == Rcode.SERVFAIL
+                del self.pending[effect.key]
+        self.core.check_invariants()
+        assert key in self.pending
+
+
+@pytest.mark.parametrize(
+    "pattern", ["n{}.dead.example.org", "dead.example.org", "a.b{}.c.dead.example.org", "n{}.test"]
+)
+def test_unresponsive_zone_does_not_displace_other_names(pattern: str) -> None:
+    """The other names are queried first, and are as slow as the flood is long."""
+    flood, names = Flood(), ("www.example.org", "example.org", "example.com")
+    for name in names:
+        flood.send("s", name)
+    for number in range(4 * forward.SCOPE_LIMIT):
+        flood.send("s", pattern.format(number))
+    assert {("s", name) for name in names} <= set(flood.pending.values())
+
+
+def test_flood_without_a_common_zone_displaces_the_oldest_queries() -> None:
+    flood = Flood()
+    for number in range(forward.SCOPE_LIMIT + 1):
+        flood.send("s", f"zone{number}.org")
+    assert list(flood.pending) == list(range(forward.EVICTION_BATCH, forward.SCOPE_LIMIT + 1))
+
+
+def test_busy_scopes_do_not_displace_other_scopes() -> None:
+    flood = Flood()
+    for number in range(20):
+        flood.send("modest", f"n{number}.dead.test")
+    for number in range(2 * forward.OUTSTANDING_LIMIT):
+        flood.send(f"greedy{number % 6}", f"n{number}.dead.test")
+    assert set(range(20)) <= flood.pending.keys()
+    flood.core.drop(0)
+    flood.core.drop(0)
+    assert flood.core.outstanding == len(flood.pending) - 1
 
 
 EVENTS = st.tuples(

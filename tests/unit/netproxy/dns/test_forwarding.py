@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from skep.netproxy.dns.core.forward import SCOPE_LIMIT
 from skep.netproxy.dns.core.protocol import SetScopes
-from skep.netproxy.dns.core.wire import Rcode, a_record
+from skep.netproxy.dns.core.wire import Rcode, a_record, frame
 from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
     LOOPBACK,
@@ -271,17 +272,32 @@ def test_long_response_is_truncated_over_udp(dns: DnsProcess, upstreams: Upstrea
     assert len(parse_response(response).addresses) == 100
 
 
-def test_cluster_names_resolve_while_scope_is_at_its_forwarding_limit(
+def ignoring_dead_zone(data: bytes, is_tcp: bool) -> list[bytes]:
+    return [] if b"\4dead" in data else good(data, is_tcp)
+
+
+def test_unresponsive_zone_does_not_affect_other_names_on_a_tcp_connection(
     dns: DnsProcess, upstreams: UpstreamFactory
 ) -> None:
-    upstreams(silent)
+    upstreams(ignoring_dead_zone)
+    queries = [*(query(f"n{number}.dead.example") for number in range(100)), query("ok.example")]
+    with socket.create_connection((LOOPBACK, dns.port("s")), timeout=DEADLINE_S) as client:
+        client.sendall(b"".join(map(frame, queries)))
+        assert parse_response(client.recv(512)[2:]).addresses == ["192.0.2.1"]
+
+
+def test_unresponsive_zone_does_not_affect_other_names(
+    dns: DnsProcess, upstreams: UpstreamFactory
+) -> None:
+    upstreams(ignoring_dead_zone)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for number in range(300):
-            client.sendto(query(f"n{number}.example"), (LOOPBACK, dns.port("s")))
-        # A scope can have 256 pending queries; additional queries fail.
+            client.sendto(query(f"n{number}.dead.example"), (LOOPBACK, dns.port("s")))
+            if number % 10 == 9:
+                assert resolve(dns.port("s"), "ok.example").addresses == ["192.0.2.1"]
         client.settimeout(DEADLINE_S)
-        codes = [parse_response(client.recv(512)).rcode for _ in range(300 - 256)]
+        codes = [parse_response(client.recv(512)).rcode for _ in range(300 - SCOPE_LIMIT)]
         assert set(codes) == {Rcode.SERVFAIL}
-        assert dns.status().outstanding == 256
+        assert dns.status().outstanding <= SCOPE_LIMIT
         assert resolve(dns.port("s"), "web").addresses == ["10.0.0.2"]
     # The process is stopped while those queries are still pending.

@@ -170,7 +170,8 @@ def test_scope_cannot_use_all_connections(dns: DnsProcess) -> None:
         socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) for _ in range(65)
     ]
     try:
-        assert connections[-1].recv(1) == b""
+        assert connections[0].recv(1) == b""
+        assert len(send_tcp(port, query("web"))) == 1
         assert len(send_tcp(dns.port("b"), query("db"))) == 1
     finally:
         for connection in connections:
