@@ -135,6 +135,9 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "GetSecret": Method(control.GetRequest, files.SecretView),
         "ListSecrets": Method(files.ListSecretsRequest, files.ListSecretsResponse),
         "RemoveSecret": Method(control.RemoveRequest, control.RemoveResponse),
+        "RetryCertificates": Method(
+            files.RetryCertificatesRequest, files.RetryCertificatesResponse
+        ),
         "SetRegistry": Method(files.SetRegistryRequest, files.RegistryView),
         "ListRegistries": Method(files.ListRegistriesRequest, files.ListRegistriesResponse),
         "RemoveRegistry": Method(control.RemoveRequest, control.RemoveResponse),

@@ -41,6 +41,8 @@ from skep.domain.messages.files import (
     RegistryView,
     RemoveRetainedCopyRequest,
     RenewVolumeRequest,
+    RetryCertificatesRequest,
+    RetryCertificatesResponse,
     SecretView,
     SetRegistryRequest,
     VolumeView,
@@ -217,6 +219,22 @@ class Secrets(ResourceClient):
             FailedPrecondition: A service uses the secret.
         """
         return await self._remove("RemoveSecret", ref)
+
+    async def retry_certificates(self) -> tuple[str, ...]:
+        """Retry the ingress router's failed certificate orders, without waiting for the result.
+
+        A host keeps its current certificate until a new one has been issued.
+
+        Returns:
+            The hostnames for which the last order failed, sorted.
+
+        Raises:
+            FailedPrecondition: No CA is configured, or no router is running.
+            PermissionDenied: The caller is not an admin.
+        """
+        request = RetryCertificatesRequest(request_id=self._caller.ids.new_id())
+        response = await self._caller.call("RetryCertificates", request, RetryCertificatesResponse)
+        return response.hosts
 
 
 class Registries(ResourceClient):

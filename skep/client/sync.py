@@ -353,6 +353,7 @@ class Secrets(Blocking[files.Secrets]):
     list = blocking(files.Secrets.list)
     create = blocking(files.Secrets.create)
     remove = blocking(files.Secrets.remove)
+    retry_certificates = blocking(files.Secrets.retry_certificates)
 
 
 class BackupDestinations(Blocking[destinations.BackupDestinations]):

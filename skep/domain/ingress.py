@@ -33,6 +33,8 @@ EXPIRES_NS = "skep.ingress.expires-ns"
 NEXT_NS = "skep.ingress.next-ns"
 PROBLEM = "skep.ingress.problem"
 FAILURES = "skep.ingress.failures"
+# The value of `NEXT_NS` from a requested retry until its result.
+RETRY_NOW = "0"
 # Marks a secret that holds the response to the ACME challenge with this token.
 CHALLENGE = "skep.ingress.challenge"
 

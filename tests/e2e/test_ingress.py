@@ -157,7 +157,10 @@ def check(visits: Visits, versions: int) -> None:
 def test_updates_behind_router_lose_no_requests(
     cluster: LocalCluster, authority: pebble.Pebble
 ) -> None:
-    """Another service claims the same host, and would respond with a different version."""
+    """Another service claims the same host, and would respond with a different version.
+
+    The CA then loses the cluster's account, which must not prevent the next order.
+    """
 
     async def scenario() -> None:
         spec = with_route(web(UpdateOrder.START_FIRST))
@@ -167,6 +170,18 @@ def test_updates_behind_router_lose_no_requests(
                 for version in rounds(load):
                     await release(skep, version)
             check(load.visits, version)
+            await order_after_the_ca_is_reset(skep)
+
+    async def order_after_the_ca_is_reset(skep: Cluster) -> None:
+        added = HttpRoute(host="added.example.org", port=TARGET, tls=RouteTls.AUTO)
+        with authority.outage():
+            await skep.services.change("another", lambda spec: replace(spec, routes=(added,)))
+            await asyncio.to_thread(
+                eventually, lambda: "cannot reach" in cluster.skep("ingress", "ls"), ISSUED_S
+            )
+        retried = await asyncio.to_thread(cluster.skep, "ingress", "retry", within_s=ISSUED_S)
+        assert retried.split() == [added.host]
+        assert None not in certificates(cluster, authority)
 
     run_scenario(scenario())
 

@@ -316,6 +316,7 @@ def backups_and_notifications() -> list[dict[str, Any]]:
         read("GetNotifications", {}, {"channels": [{"id": "webhook"}]}),
         call("TestChannel", nothing, fails="NOT_FOUND"),
         write("RemoveChannel", {"ref": "webhook"}),
+        write("RetryCertificates", {}, fails="FAILED_PRECONDITION"),
     ]
 
 

@@ -11,9 +11,10 @@ import socket
 import ssl
 import subprocess
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from cryptography import x509
@@ -39,6 +40,8 @@ class Pebble:
     """CA file for verifying Pebble's HTTPS endpoint."""
     root: str
     """Root certificate, in PEM format, for verifying the certificates that Pebble issues."""
+    outage: Callable[[], AbstractContextManager[None]]
+    """Stops Pebble for the duration of a block. It then has a new root, and no accounts."""
 
 
 def _free_ports(host: str, number: int) -> list[int]:
@@ -100,31 +103,34 @@ def pebble(
     environ = {**os.environ, "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
     dns_flags = ("-defaultIPv4", address, "-defaultIPv6", "", "-dns01", f"{host}:{dns}")
     disable_flags = ("-http01", "", "-https01", "", "-tlsalpn01", "")
-    commands = (
-        ("pebble-challtestsrv", "-management", f"{host}:{control}", *dns_flags),
-        ("pebble", "-config", str(path), "-dnsserver", f"{host}:{dns}"),
-    )
     with open(directory / "pebble.log", "ab") as log:
-        running = [
-            subprocess.Popen(
-                (*command, *disable_flags) if command[0] != "pebble" else command,
-                env=environ,
-                stdout=log,
-                stderr=log,
-            )
-            for command in commands
-        ]
+        running: list[subprocess.Popen[bytes]] = []
+
+        def start(port: int, *command: str) -> None:
+            running.append(subprocess.Popen(command, env=environ, stdout=log, stderr=log))
+            eventually(lambda: _is_open(host, port), STARTED_S, f"{command[0]} is listening")
+
+        start_ca = partial(
+            start, api, "pebble", "-config", str(path), "-dnsserver", f"{host}:{dns}"
+        )
+
+        @contextmanager
+        def outage() -> Iterator[None]:
+            running[-1].kill()
+            running[-1].wait()
+            yield
+            start_ca()
+
         try:
-            eventually(
-                lambda: _is_open(host, api) and _is_open(host, control),
-                STARTED_S,
-                "pebble is listening",
-            )
+            flags = ("-management", f"{host}:{control}", *dns_flags, *disable_flags)
+            start(control, "pebble-challtestsrv", *flags)
+            start_ca()
+            eventually(lambda: _is_open(host, management), STARTED_S, "pebble is listening")
             tls_context = ssl.create_default_context(cafile=str(chain))
             with urllib.request.urlopen(
                 f"https://{host}:{management}/roots/0", context=tls_context
             ) as response:
-                yield Pebble(f"https://{host}:{api}/dir", chain, response.read().decode())
+                yield Pebble(f"https://{host}:{api}/dir", chain, response.read().decode(), outage)
         finally:
             for process in running:
                 process.kill()

@@ -114,6 +114,12 @@ def _load_notifications() -> Sequence[Handler]:
     return main.add_channel, main.test_channel, main.get_notifications, channels.remove_channel
 
 
+def _load_certificates() -> Sequence[Handler]:
+    from skep.manager.cluster.certificates.core.plan import retry_certificates
+
+    return (retry_certificates,)
+
+
 def _declare(
     load: Callable[[], Sequence[Handler]], *, writes: str = "", reads: str = "", calls: str = ""
 ) -> dict[str, FeatureMethod]:
@@ -150,6 +156,7 @@ FEATURES: Mapping[str, FeatureMethod] = {
         writes="RestoreBackup RecoverService RemoveRetainedCopy",
         reads="PlanRecovery",
     ),
+    **_declare(_load_certificates, writes="RetryCertificates"),
     **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(
         _load_notifications,

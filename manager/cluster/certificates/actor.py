@@ -59,8 +59,11 @@ class CertificateAuthority(Protocol):
     All methods raise Retryable with a user-facing message on failure.
     """
 
-    async def register(self, settings: Settings) -> bytes:
-        """Create an account and return the account data that the other methods take."""
+    async def register(self, settings: Settings, account: bytes | None) -> bytes:
+        """Return an account that the CA accepts, for use with the other methods.
+
+        This is `account` if the CA still accepts it, and otherwise a new account.
+        """
 
     async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
         """Start a certificate order and return its challenge."""
@@ -104,8 +107,7 @@ class CertificateReconciler(Reconciler):
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the key if a service, a secret or a router task has changed.
 
-        Services define the hosts, removing a secret triggers a retry, and orders need a running
-        router.
+        Services define the hosts, secrets have their schedules, and orders need a running router.
         """
         row = change.row
         return (_KEY,) if type(row) is not Task or row.service_name == ingress.SERVICE_NAME else ()
@@ -183,7 +185,7 @@ class CertificateReconciler(Reconciler):
     async def _check_current(self, secret: Secret | None, settings: Settings) -> Certificate | None:
         """Return the current certificate, or None if it is missing or due for renewal."""
         account = plan.find_account(self.store.tables, settings)
-        if secret is None or account is None or not plan.is_from_ca(secret, settings):
+        if secret is None or account is None or not plan.is_current(secret, settings):
             return None
         chain, key = split_pem(secret.spec.data)
         if not (chain and key):
@@ -225,10 +227,12 @@ class CertificateReconciler(Reconciler):
                 await self._write(partial(plan.remove_challenges, tokens=(order.token,)))
 
     async def _ensure_account(self, settings: Settings) -> bytes:
+        """Return the account. The CA may have deleted or deactivated it since the last order."""
         async with self._account_lock:
-            account = plan.find_account(self.store.tables, settings)
-            if account is None:
-                account = await self._authority.register(settings)
+            stored = plan.find_account(self.store.tables, settings)
+            account = await self._authority.register(settings, stored)
+            if account != stored:
+                log.info("ca=%s account=registered", settings.server)
                 new_id = SecretId(self.env.ids.new_id())
                 await self._write(
                     partial(plan.store_account, secret_id=new_id, settings=settings, data=account)

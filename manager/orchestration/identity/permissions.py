@@ -79,7 +79,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "PlanReboot RebootNodes UpgradeNodes "
             "PlanOperation StartOperation ScheduleOperation "
             "AcceptDuplicate DismissDuplicate "
-            "AddChannel TestChannel RemoveChannel GetNotifications "
+            "AddChannel TestChannel RemoveChannel GetNotifications RetryCertificates "
             "TransferLeadership BackupCluster SetAutolock GetUnlockKey EnableStorage",
         ),
     ),

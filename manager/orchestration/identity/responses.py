@@ -67,6 +67,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
             "CreateConfig GetConfig RemoveConfig CreateSecret GetSecret RemoveSecret SetRegistry "
             "RemoveRegistry SetBackupDestination ListBackupDestinations RemoveBackupDestination "
             "GetBackupUsage AddChannel TestChannel RemoveChannel GetNotifications RemoveImage "
+            "RetryCertificates "
             "GetVolume CreateVolume RemoveVolume RenewVolume RestoreBackup PlanRecovery "
             "RecoverService GetOperation PlanOperation StartOperation ScheduleOperation "
             "CancelOperation MoveVolumes RemoveRetainedCopy PlanDrain PlanReboot RebootNodes "

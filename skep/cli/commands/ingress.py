@@ -10,7 +10,12 @@ from pathlib import Path
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.network import IngressDisableOptions, IngressEnableOptions, IngressListOptions
+from skep.cli.parser.network import (
+    IngressDisableOptions,
+    IngressEnableOptions,
+    IngressListOptions,
+    IngressRetryOptions,
+)
 from skep.cli.spec import lists
 from skep.cli.spec.ingress import Router, is_on_one_machine, router_spec
 from skep.cli.terminal import output
@@ -173,6 +178,33 @@ def disable(options: IngressDisableOptions) -> None:
             )
 
     session.run(options, script)
+
+
+@session.on_cluster
+async def retry(cluster: Cluster, options: IngressRetryOptions) -> None:
+    """Retry failed certificate orders, and print each host that gets a certificate."""
+    hosts = await cluster.secrets.retry_certificates()
+    if not hosts:
+        output.note("no certificate order has failed")
+    if options.detach:
+        return
+    pending, problems = set(hosts), []
+    deadline = cluster.clock.now() + options.timeout
+    while pending and cluster.clock.now() < deadline:
+        await cluster.clock.sleep(session.POLL_INTERVAL_S)
+        for secret in await cluster.secrets.list():
+            labels = dict(secret.labels)
+            host = labels.get(ingress.HOST)
+            if host in pending and labels.get(ingress.NEXT_NS) != ingress.RETRY_NOW:
+                pending.remove(host)
+                if problem := labels.get(ingress.PROBLEM):
+                    problems.append(f"cannot obtain a certificate for {host}: {problem}")
+                else:
+                    print(host, flush=True)
+    if pending:
+        problems.append(f"still ordering for {', '.join(sorted(pending))}; see 'skep ingress ls'")
+    if problems:
+        raise Failure("\n".join(problems), Exit.TIMED_OUT if pending else Exit.ERROR)
 
 
 @session.on_cluster

@@ -157,6 +157,10 @@ class IngressDisableOptions(ClusterOptions, TimedWaitOptions):
     """Options for `skep ingress disable`."""
 
 
+class IngressRetryOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep ingress retry`."""
+
+
 class IngressListOptions(ClusterOptions, ListOptions, StaleOptions):
     """Options for `skep ingress ls`."""
 
@@ -194,6 +198,8 @@ def ingress(ingress: Subparsers) -> None:
     enable.switch("-q --quiet", "suppress progress output")
     text = "remove the ingress router"
     command(ingress, "disable", "ingress.disable", IngressDisableOptions, text, target, waiting)
+    text = "retry failed certificate orders now; current certificates stay in use"
+    command(ingress, "retry", "ingress.retry", IngressRetryOptions, text, target, waiting)
     text = "list the hosts that the router serves, and any problems"
     command(
         ingress,

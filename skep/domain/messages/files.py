@@ -97,6 +97,18 @@ class ListSecretsResponse(Struct, frozen=True, kw_only=True):
     """Token for the next page. Empty on the last page."""
 
 
+class RetryCertificatesRequest(Struct, frozen=True, kw_only=True):
+    """Retries the failed certificate orders of the ingress router immediately."""
+
+    request_id: str
+
+
+class RetryCertificatesResponse(Struct, frozen=True, kw_only=True):
+    """The hostnames for which a certificate is being ordered again, sorted."""
+
+    hosts: tuple[str, ...] = ()
+
+
 class SetRegistryRequest(Struct, frozen=True, kw_only=True):
     """Sets the credentials that nodes use for a registry."""
 

@@ -42,8 +42,8 @@ PROBE_TIMEOUT_S = 3.0
 class AcmeAuthority:
     """ACME implementation of `skep.manager.cluster.certificates.actor.CertificateAuthority`."""
 
-    async def register(self, settings: Settings) -> bytes:
-        return await asyncio.to_thread(_register, settings)
+    async def register(self, settings: Settings, account: bytes | None) -> bytes:
+        return await asyncio.to_thread(_register, settings, account)
 
     async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
         return await asyncio.to_thread(_start_order, settings, account, host)
@@ -146,17 +146,27 @@ def _validation_failure_message(authorizations: Any) -> str:
     return "; ".join(details) or "the CA rejected the challenge without giving a reason"
 
 
-def _register(settings: Settings) -> bytes:
-    from acme import messages
+def _register(settings: Settings, account: bytes | None) -> bytes:
+    """Look up or create the account of a key, which is one request (RFC 8555, section 7.3.1)."""
+    from acme import errors, messages
 
-    with _client(settings, None) as client:
-        request = messages.NewRegistration.from_data(
-            email=settings.email or None, terms_of_service_agreed=True
-        )
-        registration = client.new_account(request)
+    request = messages.NewRegistration.from_data(
+        email=settings.email or None, terms_of_service_agreed=True
+    )
+    with _client(settings, account) as client:
         assert client.net.key is not None
-        saved = {"uri": registration.uri, "key": client.net.key.fields_to_partial_json()}
-        return json.dumps({**saved, "key": {"kty": "EC", **saved["key"]}}).encode()
+        key = {"kty": "EC", **client.net.key.fields_to_partial_json()}
+        client.net.account = None  # The request carries the key instead of the account's URL.
+        try:
+            uri = client.new_account(request).uri
+        except errors.ConflictError as existing:
+            uri = existing.location
+        except messages.Error as error:
+            # The key of a deactivated account cannot be used again (section 7.3.6).
+            if account is None or error.code != "unauthorized":
+                raise
+            return _register(settings, None)
+    return json.dumps({"uri": uri, "key": key}, sort_keys=True).encode()
 
 
 def _start_order(settings: Settings, account: bytes, host: str) -> Challenge:

@@ -15,10 +15,12 @@ from skep.domain import ingress
 from skep.domain.address import Address
 from skep.domain.base import SECOND_NS, Pairs, SecretId, lookup, pairs, replace
 from skep.domain.messages.endpoints import is_serving
+from skep.domain.messages.files import RetryCertificatesRequest, RetryCertificatesResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.storage import SecretSpec
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.runtime.backoff import backoff_delay
@@ -216,11 +218,42 @@ def _next_ns(secret: Secret, settings: Settings, now_ns: int) -> int | None:
 
 
 def is_from_ca(secret: Secret, settings: Settings) -> bool:
-    """Return whether a host's secret was issued by the configured CA."""
+    """Return whether a host's secret is for the configured CA."""
     return lookup(secret.spec.labels, ingress.ACME_SERVER) == settings.server
 
 
+def is_current(secret: Secret, settings: Settings) -> bool:
+    """Return whether a host's last order succeeded, and went to the configured CA.
+
+    After a failed order, the secret has the new CA's label, but still the previous certificate.
+    """
+    return is_from_ca(secret, settings) and lookup(secret.spec.labels, ingress.FAILURES) is None
+
+
 # ------------------------------------------------------------------------------- stored state
+
+
+def retry_certificates(
+    tx: Transaction, request: RetryCertificatesRequest
+) -> RetryCertificatesResponse:
+    """End the backoff of all failed orders. Existing certificates stay in use.
+
+    Raises:
+        CallError: No CA is configured, or no router is running.
+    """
+    if settings_of(tx) is None:
+        raise failed_precondition(
+            "cannot order certificates: the ingress router is not running, or was enabled without "
+            "--certificates; see 'skep ingress ls'"
+        )
+    owners, hosts = host_owners(tx), []
+    for host, row in list(_by_host(tx.all(Secret))):
+        labels = dict(row.spec.labels)
+        if host in owners and ingress.FAILURES in labels:
+            labels[ingress.NEXT_NS] = ingress.RETRY_NOW
+            tx.update(replace(row, spec=replace(row.spec, labels=pairs(labels))))
+            hosts.append(host)
+    return RetryCertificatesResponse(hosts=tuple(sorted(hosts)))
 
 
 def store_host(

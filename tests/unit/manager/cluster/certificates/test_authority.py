@@ -7,12 +7,15 @@ import json
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
+from acme import messages
 
 from skep.errors import Retryable
-from skep.manager.cluster.certificates.adapters.authority import AcmeAuthority
+from skep.manager.cluster.certificates.adapters.authority import AcmeAuthority, _client
 from skep.manager.cluster.certificates.core.plan import Settings
+from tests.support import pebble
 
 
 class _AcmeHandler(BaseHTTPRequestHandler):
@@ -69,10 +72,32 @@ def test_rejected_nonces_are_retried_immediately(
     authority: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_AcmeHandler, "rejections", 5)
-    account = json.loads(asyncio.run(AcmeAuthority().register(authority)))
+    account = json.loads(asyncio.run(AcmeAuthority().register(authority, None)))
     assert account["uri"] == "http://127.0.0.1/account/1"
     # The client gives up on a CA that rejects every nonce.
     monkeypatch.setattr(_AcmeHandler, "rejections", 1000)
     with pytest.raises(Retryable, match="badNonce"):
-        asyncio.run(AcmeAuthority().register(authority))
+        asyncio.run(AcmeAuthority().register(authority, None))
     assert _AcmeHandler.rejections > 980
+
+
+@pytest.mark.skipif(not pebble.IS_INSTALLED, reason=pebble.SKIP_REASON)
+def test_account_is_replaced_only_if_the_ca_rejects_it(tmp_path: Path) -> None:
+    def register(server: pebble.Pebble, account: bytes | None) -> bytes:
+        settings = Settings(server.directory, root=server.own_root.read_text())
+        account = asyncio.run(AcmeAuthority().register(settings, account))
+        asyncio.run(AcmeAuthority().start_order(settings, account, "example.org"))
+        return account
+
+    with pebble.pebble(tmp_path, pebble.HOST) as server:
+        first = register(server, None)
+        assert register(server, first) == first
+    # Pebble keeps its accounts in memory.
+    with pebble.pebble(tmp_path, pebble.HOST) as server:
+        second = register(server, first)
+        assert second != first
+        with _client(Settings(server.directory, root=server.own_root.read_text()), second) as ca:
+            uri = json.loads(second)["uri"]
+            account = messages.RegistrationResource(uri=uri, body=messages.Registration())
+            ca.deactivate_registration(account)
+        assert json.loads(register(server, second))["key"] != json.loads(second)["key"]

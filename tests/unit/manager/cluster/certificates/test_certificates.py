@@ -12,6 +12,7 @@ from skep.domain import ingress
 from skep.domain.address import Address
 from skep.domain.base import SECOND_NS, NodeId, SecretId, ServiceId, lookup, pairs, replace
 from skep.domain.messages.control import WatchAction
+from skep.domain.messages.files import RetryCertificatesRequest
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.rows.objects import Object, Secret, Service, Task, TaskStatus
 from skep.domain.rows.states import TaskState
@@ -45,18 +46,24 @@ class FakeAuthority:
     def __init__(self, env: Env, store: Store) -> None:
         self._env, self._store = env, store
         self.accounts = 0
+        self.known: set[bytes] = set()
         self.issued: list[str] = []
         self.problems: list[str] = []
         self.suggested_s: float | None = None
         self.diagnosis = ""
 
-    async def register(self, settings: Settings) -> bytes:
+    async def register(self, settings: Settings, account: bytes | None) -> bytes:
         await asyncio.sleep(0.1)
-        self.accounts += 1
-        return settings.server.encode()
+        if account is None or account not in self.known:
+            self.accounts += 1
+            account = f"{settings.server}/{self.accounts}".encode()
+            self.known.add(account)
+        return account
 
     async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
-        assert account == settings.server.encode()
+        assert account.startswith(settings.server.encode())
+        if account not in self.known:
+            raise Retryable("no such account")
         return Challenge(token=f"token-{host}", key_authorization="answer", key=KEY, order=host)
 
     async def complete_order(
@@ -230,6 +237,56 @@ def test_failed_order_is_retried_with_backoff() -> None:
         await asyncio.sleep(2 * 60)
         assert harness.authority.issued == ["a.org"]
         assert harness.problem("a.org") is None
+
+    run_scenario(body)
+
+
+def test_certificate_is_renewed_after_the_ca_has_lost_the_account() -> None:
+    async def body(harness: Harness) -> None:
+        await harness.start(router(), shop("a.org", "b.org"))
+        harness.authority.known.clear()
+        await asyncio.sleep(61 * DAY_S)
+        assert (len(harness.authority.issued), harness.authority.accounts) == (4, 2)
+
+    run_scenario(body)
+
+
+def test_retry_orders_immediately_and_keeps_the_certificate() -> None:
+    async def body(harness: Harness) -> None:
+        async def retry() -> tuple[str, ...]:
+            request = RetryCertificatesRequest(request_id="r")
+            response = await harness.store.update(lambda tx: plan.retry_certificates(tx, request))
+            await asyncio.sleep(10.0)
+            return response.hosts
+
+        await harness.start(router(), shop("a.org"))
+        first = harness.secret("a.org").spec.data
+        assert await retry() == ()
+        harness.authority.problems = ["unavailable"] * 100
+        await asyncio.sleep(63 * DAY_S)
+        harness.authority.problems = ["still unavailable"]
+        assert await retry() == ("a.org",)
+        assert harness.problem("a.org") == "still unavailable"
+        assert harness.secret("a.org").spec.data == first
+        assert await retry() == ("a.org",)
+        assert harness.problem("a.org") is None
+        assert harness.secret("a.org").spec.data != first
+
+    run_scenario(body)
+
+
+def test_certificate_of_previous_ca_is_replaced_after_a_failed_order() -> None:
+    async def body(harness: Harness) -> None:
+        def change_ca(tx: Transaction) -> None:
+            row = tx.get(Service, ServiceId("router"))
+            assert row is not None
+            tx.update(replace(row, spec=router("https://other.example.org/dir").spec))
+
+        await harness.start(router(), shop("a.org"))
+        harness.authority.problems = ["unavailable"]
+        await harness.store.update(change_ca)
+        await asyncio.sleep(120.0)
+        assert harness.authority.issued == ["a.org", "a.org"]
 
     run_scenario(body)
 
