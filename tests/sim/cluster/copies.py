@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import Mount
@@ -12,15 +12,31 @@ from skep.worker.storage.core.copies import ForeignMount, FoundCopy, KnownCopy, 
 from tests.sim.cluster.volumes import Directory, MachineVolumes
 
 
-class SimCopyStore:
-    """The volumes of `engine`, which is one of the machine's `engines`."""
+async def _respond() -> None:
+    """Stand in for an engine that always responds."""
 
-    def __init__(self, volumes: MachineVolumes, engine: str, engines: Sequence[str]) -> None:
+
+class SimCopyStore:
+    """The volumes of `engine`, which is one of the machine's `engines`.
+
+    `reach` sends a request to the engine.
+    """
+
+    def __init__(
+        self,
+        volumes: MachineVolumes,
+        engine: str,
+        engines: Sequence[str],
+        reach: Callable[[], Awaitable[None]] = _respond,
+    ) -> None:
+        self._reach = reach
         self._volumes = volumes
         self._engine = engine
         self._default_engine = DOCKER if DOCKER in engines else engines[0]
 
     async def scan(self, names: Collection[str], *, is_complete: bool) -> Mapping[str, FoundCopy]:
+        if is_complete or not all(name.startswith("/") for name in names):
+            await self._reach()
         found = {
             name: FoundCopy(name=name, directory=name, fingerprint=None)
             for name in names
@@ -34,6 +50,7 @@ class SimCopyStore:
         return found
 
     async def list_foreign_mounts(self, volumes: Collection[str] = ()) -> Sequence[ForeignMount]:
+        await self._reach()
         local = self._volumes.local
         return [ForeignMount(volume=name) for name in local if local[name].foreign_user]
 
@@ -55,6 +72,7 @@ class SimCopyStore:
         files.marker = marker
 
     async def create(self, mount: Mount) -> None:
+        await self._reach()
         new = Directory(self._volumes.machine, mount.source, engine=self._engine)
         self._volumes.local.setdefault(mount.source, new)
 

@@ -16,7 +16,7 @@ from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.spec.hooks import per_replica
-from skep.domain.spec.service import HealthCheck
+from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy, stop_policy
 from skep.domain.spec.storage import content_of
 from skep.domain.tasktext import Text
@@ -38,6 +38,7 @@ from skep.worker.engine.protocol import (
     Started,
     ignore_report,
 )
+from tests.sim.cluster.daemon import UNLISTED, Daemon
 from tests.sim.cluster.operator_services import LATE_S, Bad, failure_mode
 from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.network import EPOCH_NS
@@ -114,6 +115,10 @@ class EngineHost:
     _busy: dict[TaskId, float] = field(default_factory=dict)
     _calls: dict[Callable[[], None], bool] = field(default_factory=dict)
     _next_pid: int = 100
+    daemon: Daemon = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.daemon = Daemon(self.world, self.machine)
 
     def running(self) -> set[TaskId]:
         """Return the IDs of the tasks with a live process."""
@@ -201,6 +206,7 @@ class EngineHost:
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
         self._tasks.setdefault(assignment.task.id, _Process(assignment, files)).files = files
         self.volumes.create_container(assignment)
+        self.daemon.containers.add(assignment.task.id)
 
     def start(self, task_id: TaskId) -> None:
         task = self._tasks.get(task_id)
@@ -297,6 +303,7 @@ class EngineHost:
         if task is not None and task.state is ExistingState.RUNNING:
             raise Retryable(f"task {task_id} still runs")
         self.volumes.remove_container(task_id, retained_volumes)
+        self.daemon.containers.discard(task_id)
         if self._tasks.pop(task_id, None) is not None:
             self.world.trace.note("engine", f"{self.machine} removes {task_id}")
 
@@ -379,12 +386,25 @@ class FakeEngine:
         self._dependencies = dependencies
         self._settling: dict[TaskId, asyncio.Task[None]] = {}
 
+    async def reach(self) -> None:
+        """Send a request to the engine's daemon, if it has one. Raises Retryable on failure."""
+        if self.name == DOCKER:
+            await self._host.daemon.reach(self._env)
+
+    async def _reach_container(self, task_id: TaskId, error: type[Rejected | Retryable]) -> None:
+        """Raise as `reach` does, or `error` if the daemon has forgotten the task's container."""
+        await self.reach()
+        is_container = self.name == DOCKER and self._host.find(task_id) is not None
+        if is_container and task_id not in self._host.daemon.containers:
+            raise error(UNLISTED)
+
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
     ) -> Prepared | None:
         host, task_id = self._host, assignment.task.id
         try:
             await self._network.attach(assignment)
+            await self.reach()
             files = self._given(assignment)
             await host.call(task_id, host.delay_s(), lambda: host.prepare(assignment, files))
         except BaseException:
@@ -396,6 +416,8 @@ class FakeEngine:
 
     async def start(self, task_id: TaskId) -> Started:
         host = self._host
+        if (task := host.find(task_id)) is None or task.started is None:
+            await self._reach_container(task_id, Rejected)
         await host.call(task_id, host.delay_s(), lambda: host.start(task_id))
         task = host.find(task_id)
         if task is None or task.started is None:
@@ -421,6 +443,7 @@ class FakeEngine:
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         host = self._host
+        await self.reach()
         task = host.find(task_id)
         if task is not None and task.state is ExistingState.PREPARED:
             await self._network.detach(task_id)
@@ -428,6 +451,8 @@ class FakeEngine:
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         host = self._host
+        if not health.is_builtin:
+            await self._reach_container(task_id, Retryable)
         delay_s = min(host.delay_s(), health.timeout_ns / 1e9)
         if health.test not in (READY_CHECK.test, LEADER_CHECK.test):
             await host.call(task_id, delay_s, lambda: None)
@@ -442,6 +467,7 @@ class FakeEngine:
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         host = self._host
+        await self._reach_container(task_id, Rejected)
         await host.call(task_id, 0.0, lambda: host.begin_hook(task_id, run))
         while (error := host.result_of(task_id, run.name)) is None:
             await self._env.clock.sleep(HOOK_S / 2)
@@ -459,6 +485,7 @@ class FakeEngine:
         raise Rejected("tasks of this engine write nothing")
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> Execution:
+        await self._reach_container(task_id, Rejected)
         task = self._host.find(task_id)
         if self._host.execute is None or task is None or task.state is not ExistingState.RUNNING:
             raise Rejected("nothing else can be run in this task")

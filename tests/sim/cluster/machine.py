@@ -249,7 +249,8 @@ class Worker:
                 backups=self.start_backup_job,
                 install=self.install,
                 copies={
-                    name: SimCopyStore(self.volumes, name, self.engines) for name in self.engines
+                    name: SimCopyStore(self.volumes, name, self.engines, engine.reach)
+                    for name, engine in engines.items()
                 },
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
