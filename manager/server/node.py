@@ -145,6 +145,7 @@ class ManagerNode:
         self._second_family: asyncio.Task[None] | None = None
         self._gateway: DockerApiRouter | None = None
         self._served = Service()
+        self.control: Control | None = None
 
     async def start(self) -> None:
         """Recover the database, join Raft, and start serving calls.
@@ -266,7 +267,7 @@ class ManagerNode:
         preflight = Preflight(
             env, store, self.raft, self.endpoints, leader, self._me.control_address
         )
-        control = Control(
+        control = self.control = Control(
             env, store, leader, note, release=config.release, meter=meter, execs=self._execs
         )
         others = {

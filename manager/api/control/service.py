@@ -162,7 +162,7 @@ class Control:
         self._owners = LiveIndex(store, quotas.UsageIndex)
         store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
         self.responses = Responses(env, store)
-        self._reads = Reads(env, store, leader, release, self._owners, self._meter)
+        self.reads = Reads(env, store, leader, release, self._owners, self._meter)
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for all methods and their forwarded variants."""
@@ -172,7 +172,7 @@ class Control:
                 method = f"{service}/{get_method_name(change)}"
                 handlers.update(self._audit_denials(method, self._mutation(method, change)))
         handlers.update(self._audit_denials(PLAN, self._plan))
-        for service, reads in self._reads.by_service().items():
+        for service, reads in self.reads.by_service().items():
             for read in reads:
                 handlers.update(self._read(f"{service}/{get_method_name(read)}", read))
         for method, feature in FEATURES.items():

@@ -33,11 +33,19 @@ from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.server.node import ManagerNode
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
+from tests.sim.checkers.clients import ClientChecker
 from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.checkers.data import Process
 from tests.sim.cluster.connections import OpenConnections
 from tests.sim.cluster.engine import TaskBehavior
-from tests.sim.cluster.machine import BLOCK, CLUSTER, Worker, first_of, is_troubled
+from tests.sim.cluster.machine import (
+    BLOCK,
+    CLUSTER,
+    Worker,
+    first_of,
+    is_disk_troubled,
+    is_troubled,
+)
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plane import PlaneBehavior
 from tests.sim.cluster.volumes import Directory, MachineVolumes
@@ -83,9 +91,10 @@ class SimCluster:
     ) -> None:
         self.world = world
         self.checker = ClusterChecker(world, is_calm=is_calm)
+        self._clients = ClientChecker(lambda text: world.problem(f"violation: {text}"))
         self.managers: dict[str, ManagerNode] = {}
         self.workers: list[Worker] = []
-        # Machines from before a restore, which may still be running tasks.
+        # Clones, and machines from before a restore, which may still be running tasks.
         self.outsiders: list[Worker] = []
         self.connections = OpenConnections(world)
         self.has_storage = has_storage
@@ -267,6 +276,10 @@ class SimCluster:
                     node_id, worker.dependencies, now, worker.reachable_since
                 )
         self.checker.traffic.check([worker.network_state() for worker in self.workers], now)
+        is_slow = any(p.is_paused or is_disk_troubled(p) for p in managers)
+        self._clients.check(
+            None if is_slow else self.leader(), [*self.workers, *self.outsiders], now
+        )
 
     def _volume_deleted(self, worker: Worker, removed: RemovedVolume) -> None:
         running = [assignment.task for assignment in worker.host.assignments()]

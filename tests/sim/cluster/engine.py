@@ -274,6 +274,12 @@ class EngineHost:
     def _kill_hooks(self, task: _Process) -> None:
         task.hooks |= {name: "killed" for name, error in task.hooks.items() if error is None}
 
+    def responds(self, task_id: TaskId) -> bool:
+        """Return whether a live task serves requests, as far as its health check could tell."""
+        task = self._tasks[task_id]
+        is_ill = task.sick_at is not None and task.sick_at <= self.world.now()
+        return not is_ill or task.assignment.spec.task.run.health is None
+
     def is_sick(self, task_id: TaskId) -> bool:
         """Return whether the task's health check fails."""
         task = self._tasks.get(task_id)

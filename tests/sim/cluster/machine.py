@@ -332,9 +332,14 @@ def is_troubled(world: World, processes: Sequence[SimNode]) -> bool:
     """Return whether a fault affects any of these processes or the links between them."""
     if not all(process.is_up and not process.is_paused for process in processes):
         return True
-    if any(p.disk.behavior.slowness > 1.0 or p.disk.behavior.is_full for p in processes):
+    if any(map(is_disk_troubled, processes)):
         return True
     return world.network.is_troubled([process.machine for process in processes])
+
+
+def is_disk_troubled(process: SimNode) -> bool:
+    """Return whether a process's disk is slow or full."""
+    return process.disk.behavior.slowness > 1.0 or process.disk.behavior.is_full
 
 
 def first_of(died: asyncio.Future[BaseException]) -> Callable[[BaseException], None]:

@@ -62,6 +62,7 @@ class Stage:
             target.disk.copy_from(source.disk)
             target.tolerated = TOLERATED
         self.copies.append(copy)
+        self.cluster.outsiders.append(copy)
         return copy
 
     def _copy_starts(self, copy: Worker, assignment: Assignment, _: Mapping[str, bytes]) -> None:
