@@ -27,6 +27,8 @@ class TaskTracker:
     """Serving tasks by slot. The index keeps tracking 60 node failures cheap, which matters because
     this shares a core with all workers.
     """
+    created: set[str] = field(default_factory=set)
+    """IDs of all tasks that were seen, including deleted tasks."""
     stopping: set[str] = field(default_factory=set)
     """IDs of tasks that should stop but have not terminated yet."""
     lost: set[str] = field(default_factory=set)
@@ -82,6 +84,7 @@ class TaskTracker:
 
     def _store(self, task: Task) -> None:
         self.tasks[task.id] = task
+        self.created.add(task.id)
         self._stop_counting(task)
         if is_serving(task):
             self.serving.setdefault(slot_of(task), {})[task.id] = task

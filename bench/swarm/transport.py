@@ -11,6 +11,7 @@ import re
 import ssl
 
 from bench.store.http2 import Connection, Tls, connect
+from bench.swarm.link import Link
 from skep.domain.identity import manager_host
 from skep.errors import CallError, Code, StreamBroken
 from skep.identity.adapters.credentials import Credentials
@@ -25,7 +26,8 @@ _LEADER = re.compile(rb"skep-leader.([\d.]+:\d{4})", re.DOTALL)
 class LightTransport:
     """The subset of `skep.runtime.env.Transport` that a worker session uses."""
 
-    def __init__(self, credentials: Credentials) -> None:
+    def __init__(self, credentials: Credentials, link: Link) -> None:
+        self._link = link
         context = client_context(credentials.tls_material)
         context.set_alpn_protocols(["h2"])
         # Verifying the managers' certificates would take half of the workers' CPU time, and does
@@ -39,11 +41,12 @@ class LightTransport:
 
     def channel(self, address: str) -> Channel:
         """Return a new channel to `address`."""
-        return _Channel(address, self._tls)
+        return _Channel(address, self._tls, self._link)
 
 
 class _Channel:
-    def __init__(self, address: str, tls: Tls) -> None:
+    def __init__(self, address: str, tls: Tls, link: Link) -> None:
+        self._link = link
         self._address = address
         self._tls = tls
         self._connection: Connection | None = None
@@ -52,32 +55,51 @@ class _Channel:
         raise NotImplementedError
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
+        if self._link.is_cut:
+            await asyncio.sleep(deadline_s)
+            raise CallError(Code.UNAVAILABLE, f"{self._address}: timed out")
         if self._connection is None or self._connection.is_closed:
             try:
                 async with asyncio.timeout(deadline_s):
                     self._connection = await connect(self._address, self._tls)
             except OSError as error:
                 raise CallError(Code.UNAVAILABLE, f"{self._address}: {error!r}") from None
-        return _Stream(self._address, self._connection, method)
+        return _Stream(self._address, self._connection, method, self._link)
 
     async def close(self) -> None:
-        if self._connection is not None:
+        if self._connection is not None and self._link.is_cut:
+            self._link.on_restored.append(self._connection.close)
+        elif self._connection is not None:
             self._connection.close()
 
 
 class _Stream:
     certificate = b""
 
-    def __init__(self, peer: str, connection: Connection, method: str) -> None:
+    def __init__(self, peer: str, connection: Connection, method: str, link: Link) -> None:
+        self._link = link
         self.peer = peer
         self._connection = connection
         self._frames: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._send = connection.open(method, self._frames.put_nowait)
+        self._send = connection.open(method, self._deliver)
+
+    def _deliver(self, frame: bytes | None) -> None:
+        if not self._link.is_cut:
+            self._frames.put_nowait(frame)
+        else:
+            self._link.on_restored.append(self._break)
+
+    def _break(self) -> None:
+        self._connection.close()
+        self._frames.put_nowait(None)
 
     async def send(self, frame: bytes) -> None:
         if self._connection.is_closed:
             raise StreamBroken(f"{self.peer}: connection closed")
-        self._send(frame)
+        if self._link.is_cut:
+            self._link.on_restored.append(self._break)
+        else:
+            self._send(frame)
 
     async def receive(self) -> bytes | None:
         if (frame := await self._frames.get()) is not None:

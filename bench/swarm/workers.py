@@ -6,6 +6,8 @@ line of output:
 
     lacking TERM   print 1 if any worker has no session in TERM or later, otherwise 0
     lose NAME      stop a worker as if its machine had lost power
+    cut NAME...    cut workers off from the managers, without notice
+    restore        end all cuts
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ from pathlib import Path
 
 import uvloop
 
+from bench.swarm.link import Link, LinkSockets
 from bench.swarm.machine import MemoryDisk, SimulatedEngine
 from bench.swarm.transport import LightTransport
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import NodeDescription
 from skep.identity.adapters.credentials import Credentials
-from skep.rpc.datagrams import UdpSockets
 from skep.runtime.env import real_env
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
@@ -44,6 +46,7 @@ class Swarm:
     """All workers of this process, by name."""
 
     agents: dict[str, Agent] = field(default_factory=dict)
+    links: dict[str, Link] = field(default_factory=dict)
     # Workers not yet seen with a session, by term. Scanning all workers would use 10% of the core.
     _pending: dict[int, list[str]] = field(default_factory=dict)
 
@@ -51,9 +54,10 @@ class Swarm:
         """Start one worker per identity, named after the identity."""
         starting: list[Agent] = []
         for directory in identities:
-            agent = _agent(directory, managers)
+            name = directory.name.partition("-")[2]
+            agent = _agent(directory, managers, self.links.setdefault(name, Link()))
             agent.start()
-            self.agents[directory.name.partition("-")[2]] = agent
+            self.agents[name] = agent
             starting.append(agent)
             while len(starting) >= STARTING_AT_ONCE:
                 await asyncio.sleep(START_PERIOD_S)
@@ -78,6 +82,14 @@ class Swarm:
                 if name in self.agents:
                     await self.agents.pop(name).stop()
                 return name
+            case ["cut", *names]:
+                for name in self.links.keys() & names:
+                    self.links[name].is_cut = True
+                return "cut"
+            case ["restore"]:
+                for link in self.links.values():
+                    link.restore()
+                return "restored"
         raise ValueError(command)
 
 
@@ -86,10 +98,10 @@ def _has_session(agent: Agent, term: int) -> bool:
     return core is not None and core.session_id is not None and core.highest_term >= term
 
 
-def _agent(identity: Path, managers: tuple[str, ...]) -> Agent:
+def _agent(identity: Path, managers: tuple[str, ...], link: Link) -> Agent:
     credentials = Credentials(identity)
     name = credentials.identity.name
-    env = real_env(name, LightTransport(credentials), MemoryDisk(), UdpSockets())
+    env = real_env(name, LightTransport(credentials, link), MemoryDisk(), LinkSockets(link))
     config = AgentConfig(
         name=name,
         node_id=NodeId(name),

@@ -1,0 +1,123 @@
+"""Cut nine of ten simulated workers off from the managers, and check that they return unharmed.
+
+No other node may be marked down, no node may be marked down twice, the leader must stay, and no
+task may be replaced.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import dataclasses
+import gc
+import os
+import tempfile
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Iterator
+from pathlib import Path
+
+from bench.net.load import cpu_s
+from bench.report import Effort, Row, at_most, iterate_async, run
+from bench.swarm.board import TaskTracker
+from bench.swarm.processes import Size, Swarm, leader_of, pinned, spec_of, until
+from skep.client.cluster import Cluster, connect
+from skep.domain.rows.nodes import NodeState
+from tests.support.managers import Managers
+
+FULL = Size(managers=3, workers=1000, services=300, tasks=30_000, rolled=0, lost=900, clients=0)
+QUICK = dataclasses.replace(FULL, workers=100, services=30, tasks=3000, lost=90)
+ONCE = dataclasses.replace(FULL, managers=1, workers=4, services=1, tasks=4, lost=3)
+AWAY_S = 30.0
+# Long enough for an overloaded leader to mark a node down.
+WATCH_S = 10.0
+
+
+def main() -> None:
+    """Run the benchmark and print its results."""
+    parser = argparse.ArgumentParser(add_help=False)
+    for name in ("workers", "services", "tasks", "lost"):
+        parser.add_argument(f"--{name}", type=int, help=f"default: {getattr(FULL, name)}")
+    overrides = {k: v for k, v in vars(parser.parse_known_args()[0]).items() if v is not None}
+
+    def rows(effort: Effort) -> Iterator[Row]:
+        if effort is not Effort.ONCE:
+            os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
+        gc.disable()
+        size = dataclasses.replace(effort.select(FULL, QUICK, ONCE), **overrides)
+        with tempfile.TemporaryDirectory() as directory:
+            yield from iterate_async(_measure(Path(directory), size, effort is Effort.ONCE))
+
+    run("swarm.mass_loss", "cut most workers off, and let them return", rows, parser)
+
+
+async def _measure(directory: Path, size: Size, is_brief: bool) -> AsyncGenerator[Row, None]:
+    with Managers(directory, size.managers, [pinned(0)] * size.managers) as managers:
+        swarm = Swarm(size, directory, managers)
+        try:
+            async with connect(managers.addresses, identity=managers.admin) as cluster:
+                swarm.wait_started()
+                await swarm.wait_for_sessions(0)
+                board, replicas = TaskTracker(cluster), size.tasks // size.services
+                async with board.watching():
+                    for number in range(size.services):
+                        await cluster.services.create(spec_of(number, replicas))
+                    await until(lambda: board.running() >= replicas * size.services)
+                    for row in await _cut_and_restore(swarm, cluster, board, is_brief):
+                        yield row
+        finally:
+            swarm.close()
+
+
+async def _cut_and_restore(
+    swarm: Swarm, cluster: Cluster, board: TaskTracker, is_brief: bool
+) -> list[Row]:
+    info, lost = await cluster.info(), swarm.names[: swarm.size.lost]
+    pid, count, tasks = (
+        swarm.managers.pid(await leader_of(cluster)),
+        board.running(),
+        {*board.tasks},
+    )
+    losses = Counter[str]()
+    counting = asyncio.create_task(_count_losses(cluster, info.version, losses))
+    cut_at, used_s = time.monotonic(), cpu_s([pid])
+    swarm.send_command(f"cut {' '.join(lost)}")
+    await until(lambda: len(losses) >= len(lost))
+    down_s = time.monotonic() - cut_at
+    await asyncio.sleep(0.0 if is_brief else AWAY_S - down_s)
+    restored_at, away_cpu_s = time.monotonic(), cpu_s([pid]) - used_s
+    swarm.send_command("restore")
+    sessions_s = await swarm.wait_for_sessions(info.term)
+    await until(lambda: board.running() >= count and not board.stopping)
+    converged_s, return_cpu_s = time.monotonic() - restored_at, cpu_s([pid]) - used_s - away_cpu_s
+    await asyncio.sleep(0.0 if is_brief else WATCH_S)
+    if counting.done():
+        counting.result()
+    counting.cancel()
+    return [
+        Row(f"{len(lost)} workers cut off: until all are marked down", "s", down_s),
+        Row("leader CPU time during the cut", "s", away_cpu_s),
+        Row("workers return: until all have a session", "s", sessions_s),
+        Row(f"workers return: until all {count} tasks are running", "s", converged_s),
+        Row("leader CPU time during the return", "s", return_cpu_s),
+        at_most("further node losses", "", losses.total() - len(lost), 0),
+        at_most("elections", "", (await cluster.info()).term - info.term, 0),
+        at_most("replacement tasks created", "", len(board.created - tasks), 0),
+    ]
+
+
+async def _count_losses(cluster: Cluster, version: int, losses: Counter[str]) -> None:
+    """Count how often each node is marked down."""
+    down: set[str] = set()
+    async for event in cluster.watch(from_version=version, kinds=("node",)):
+        nodes = await cluster.nodes.list() if event.is_resync else filter(None, (event.node,))
+        for node in nodes:
+            if node.state is not NodeState.DOWN:
+                down.discard(node.id)
+            elif node.id not in down:
+                down.add(node.id)
+                losses[node.id] += 1
+
+
+if __name__ == "__main__":
+    main()
