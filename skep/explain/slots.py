@@ -32,6 +32,7 @@ from skep.explain.advice import (
 from skep.explain.checks import describe_replacement, with_check_error
 from skep.explain.conditions import describe_delay, describe_status, omits_exit_code
 from skep.explain.encryption import describe_missing_encryption
+from skep.explain.mass_loss import PACED, PACED_ADVICE
 from skep.explain.text import format_duration, format_time, pluralize, short_id, times
 
 _NODE_LABELS = "node.labels."
@@ -177,6 +178,8 @@ def _diagnose_running(
     task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> SlotProblem | None:
     node = nodes.get(task.node_id) if task.node_id else None
+    if task.awaits_pacing:
+        return f"{_name_task(task, nodes)} is lost; its {PACED}", PACED_ADVICE
     if node is None or node.state is NodeState.DOWN:
         name = task.node_id if node is None else node.name
         return f"node {name} is down; {_after_loss(task)}", ""

@@ -12,6 +12,7 @@ from skep.client import Cluster, NotFound, PermissionDenied
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Task
 from skep.explain import datapaths
+from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import list_revert_warnings
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
 from skep.listing.docker import inspect_config, inspect_network, inspect_secret, inspect_service
@@ -57,6 +58,7 @@ async def _nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
                 notes.append(f"{node.name} {text}; {drains.stop_jobs_advice(node).render()}")
     info = await cluster.info(allow_stale=True)
     notes += (f"skep: warning: {text}" for text in list_revert_warnings(info.cluster, matching))
+    notes += (f"skep: warning: {text}" for text in list_mass_loss_warnings(matching))
     outdated = await _outdated(cluster) if request.include_certificates else None
     managers = await cluster.managers.snapshot()
     warnings = [nodes.duplicate_warning(node) for node in matching if node.duplicates]

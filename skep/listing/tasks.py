@@ -16,6 +16,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.imagename import without_digest
 from skep.domain.spec.service import Port, PortMode, ServiceSpec
 from skep.explain.conditions import describe_delay, describe_status
+from skep.explain.mass_loss import PACED
 from skep.explain.text import ago, fit, printable, to_seconds
 from skep.listing.fields import Field, Fields, listing
 from skep.listing.rows import Listing
@@ -265,6 +266,8 @@ def _lost_node_text(task: Task, spec: ServiceSpec | None) -> str:
         return ""
     if spec is not None and spec.task.is_exclusive:
         return "node lost: will be replaced once it is guaranteed to have stopped"
+    if task.awaits_pacing:
+        return f"node lost: may still be running; {PACED}"
     return "node lost: may still be running until it is replaced"
 
 

@@ -136,6 +136,15 @@ def test_random_stacks_keep_single_writer_and_data(jobs: dict[Job, Future[Any]],
     jobs[job].result()
 
 
+@pytest.mark.parametrize(
+    "job",
+    [("mass-partition", 0), ("mass-failure", 0), *_jobs_for("mass-loss-in-rollout", 0, 1)],
+    ids=str,
+)
+def test_replacements_are_paced_after_mass_loss(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("returns", 1), ids=_name)
 def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

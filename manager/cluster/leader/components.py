@@ -31,6 +31,7 @@ from skep.manager.orchestration.dispatcher.core.nodes import ManagerRow
 from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.manager.orchestration.mesh import list_manager_addresses
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
+from skep.manager.orchestration.orchestrator.pacer import Pacer
 from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.storage.actor import StorageReconciler
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
@@ -46,6 +47,7 @@ log = logging.getLogger(__name__)
 RETRY_S = 0.2
 RECONCILERS: Mapping[str, type[Reconciler]] = {
     "reaper": Reaper,
+    "pacer": Pacer,
     "allocator": Allocator,
     "images": ImageReplicator,
     "stacks": StackUpdater,

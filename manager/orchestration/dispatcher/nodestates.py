@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from skep.domain.base import NodeId
+from skep.domain.mass_loss import is_mass_loss
 from skep.domain.rows.nodes import Node, NodeState
 from skep.errors import CallError, Code, Retryable
 from skep.manager.database.store.store import OutcomeUnknown, Store
@@ -30,6 +31,8 @@ MAX_CONCURRENT_WRITES = 100
 # A lost node's tasks are checked at this interval, or when one of them is due to be
 # fenced. Thousands of nodes may be down for days.
 RECHECK_INTERVAL_S = 30.0
+# Detecting a mass loss takes a scan of all nodes, which the nodes that time out together share.
+ASSESSMENT_AGE_S = 0.25
 
 T = TypeVar("T")
 
@@ -52,6 +55,7 @@ class NodeStates:
         self._not_ready: dict[NodeId, None] = {}
         # Time until which a lost node needs no write, unless it recovers.
         self._quiet_until: dict[NodeId, float] = {}
+        self._assessment = float("-inf"), False
 
     def track(self, node: Node) -> None:
         """Start waiting for a stored node to register."""
@@ -111,6 +115,7 @@ class NodeStates:
         if (observed.state, observed.is_unresponsive) == (node.state, node.is_unresponsive):
             return
         session = self._session_of(node_id)
+        is_mass = observed.state is NodeState.DOWN and self._is_mass_loss()
         write = self._store.update(
             lambda tx: set_state(
                 tx,
@@ -118,6 +123,7 @@ class NodeStates:
                 observed.state,
                 observed.reason,
                 is_unresponsive=observed.is_unresponsive,
+                is_mass_loss=is_mass,
             ),
             term=self._term,
         )
@@ -130,6 +136,13 @@ class NodeStates:
             session.end(
                 CallError(Code.UNAVAILABLE, f"this node was {observed.reason}; register again")
             )
+
+    def _is_mass_loss(self) -> bool:
+        now = self._env.now()
+        if now - self._assessment[0] >= ASSESSMENT_AGE_S:
+            nodes, silent = self._store.tables.all(Node), self.liveness.overdue(now)
+            self._assessment = now, is_mass_loss(nodes, self._store.wall_ns, silent)
+        return self._assessment[1]
 
     async def _record_fenced_tasks(self, node_id: NodeId) -> None:
         """Mark the tasks on a lost node that are guaranteed to have stopped by now."""

@@ -431,6 +431,7 @@ def _affects_placement(change: Change) -> bool:
     fields = (
         "state",
         "is_unresponsive",
+        "is_mass_lost",
         "availability",
         "labels",
         "description",

@@ -28,6 +28,7 @@ from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import NodeId
 from skep.domain.rows.objects import ProcessPolicy
+from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import PAUSED_NOTICE, list_revert_warnings
 from skep.localcluster import cluster as local
 
@@ -168,7 +169,7 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
             if info.is_paused:
                 output.note(PAUSED_NOTICE)
             nodes = await cluster.nodes.list(allow_stale=True)
-            for text in list_revert_warnings(info.cluster, nodes):
+            for text in list_revert_warnings(info.cluster, nodes) + list_mass_loss_warnings(nodes):
                 output.warn(text)
     if is_table and (warning := core.even_warning(manager_status.voters(snapshot.managers))):
         output.note(warning)

@@ -308,6 +308,17 @@ class Node(Object, frozen=True, kw_only=True):
     """Set while the node is ahead of the managers."""
     discarded_position: StatePosition | None = None
     """The position of the last newer state that an admin has discarded."""
+    state_changed_at_ns: int = 0
+    """When the node was last marked down, or returned from being down."""
+    is_mass_lost: bool = False
+    """Whether the node was lost together with most other nodes; see `skep.domain.mass_loss`. It is
+    cleared when pacing ends, or shortly after the node returns.
+    """
+
+    @property
+    def paces_replacements(self) -> bool:
+        """Whether the node's lost tasks are replaced gradually. A drain overrides that."""
+        return self.is_mass_lost and self.availability is not Availability.DRAIN
 
     @property
     def is_ahead(self) -> bool:

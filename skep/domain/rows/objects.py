@@ -539,6 +539,13 @@ class Task(Object, frozen=True, kw_only=True):
     """Whether only its node vouches for the task, after the managers were reverted. The row makes
     its successor wait, and grants the node nothing: no spec, image, router keys or exec session.
     """
+    is_paced: bool = False
+    """Whether the task's replacement was deferred after a mass loss; see `awaits_pacing`."""
+
+    @property
+    def awaits_pacing(self) -> bool:
+        """Whether the task is lost, and is waiting for its turn to be replaced."""
+        return self.is_paced and self.is_wanted and not self.is_terminal
 
     @property
     def is_extra(self) -> bool:

@@ -159,6 +159,12 @@ class SimCluster:
             self.world.network.cut(machine, other)
             self.world.network.cut(other, machine)
 
+    def cut_off_from_managers(self, worker: Worker) -> None:
+        """Cut the links between a worker and the managers. It still reaches the other workers."""
+        for name in self._names:
+            self.world.network.cut(worker.name, name)
+            self.world.network.cut(name, worker.name)
+
     def list_running(self) -> list[Process]:
         """Return the processes of tasks on all machines."""
         return [
@@ -433,6 +439,29 @@ def make_nemesis(cluster: SimCluster) -> Nemesis:
     extra = {"tasks": tasks, "planes": planes, "leaders": leaders}
     nemesis = Nemesis(world, victims, extra=extra)
     return nemesis
+
+
+def lose_most_workers(cluster: SimCluster, nemesis: Nemesis) -> None:
+    """Cut off or power off most workers for 8 to 40 s, up to three seconds apart."""
+    rng = cluster.world.rng("mass loss")
+    lost = rng.sample(cluster.workers, rng.randint(3, len(cluster.workers)))
+    is_power_lost = rng.random() < 0.3
+    nemesis.note("mass_loss", " ".join(worker.name for worker in lost))
+
+    def lose(worker: Worker) -> None:
+        cluster.cut_off_from_managers(worker)
+        for process in (worker.agent, worker.proxy) if is_power_lost else ():
+            process.crash(is_power_lost=True)
+
+    def restore() -> None:
+        cluster.world.network.heal_all()
+        for worker in lost:
+            worker.agent.boot()
+            worker.proxy.boot()
+
+    for worker in lost:
+        nemesis.later(rng.uniform(0.0, 3.0), partial(lose, worker))
+    nemesis.later(rng.uniform(8.0, 40.0), restore)
 
 
 def calm_plane(behavior: PlaneBehavior) -> None:

@@ -19,6 +19,7 @@ from tests.sim.cluster.cluster import (
     SimCluster,
     calm_plane,
     errors_are_problems,
+    lose_most_workers,
     make_nemesis,
     run_operator,
 )
@@ -55,7 +56,18 @@ async def storm_with_hooks(world: World) -> None:
     await _storm(world, None, has_hooks=True)
 
 
-async def _storm(world: World, authority: Authority | None, *, has_hooks: bool = False) -> None:
+async def storm_with_mass_loss(world: World) -> None:
+    """Run a storm in which most workers are also lost at once."""
+    await _storm(world, None, has_mass_loss=True)
+
+
+async def _storm(
+    world: World,
+    authority: Authority | None,
+    *,
+    has_hooks: bool = False,
+    has_mass_loss: bool = False,
+) -> None:
     with errors_are_problems(world):
         has_storage = operator_storage.is_drawn(world)
         cluster = SimCluster(world, has_storage=has_storage, authority=authority)
@@ -63,6 +75,8 @@ async def _storm(world: World, authority: Authority | None, *, has_hooks: bool =
         cluster.boot()
         operator = await run_operator(cluster, world.now() + STORM_S)
         operator.has_hooks = has_hooks
+        if has_mass_loss:
+            nemesis.later(STORM_S / 3, lambda: lose_most_workers(cluster, nemesis))
         await nemesis.run(STORM_S)
         nemesis.heal()
         for worker in cluster.workers:

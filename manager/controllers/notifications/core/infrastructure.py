@@ -9,6 +9,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.explain import datapaths
+from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import describe_ahead, describe_unknown
 from skep.explain.text import join_names
 from skep.manager.cluster.certificates.core.expiry import list_expirations
@@ -44,6 +45,7 @@ _CERTIFICATES = {
 def observe_nodes(view: View, unreachable: Collection[str], now_ns: int) -> Iterator[Condition]:
     """Yield the conditions of all nodes. `unreachable` has the node IDs of lost managers."""
     yield from _check_reverts(view)
+    yield _check_mass_loss(view)
     for node in tuple(view.all(Node)):
         yield _check_node(view, node, unreachable, now_ns)
         yield _check_disk(node)
@@ -64,6 +66,13 @@ def _check_reverts(view: View) -> Iterator[Condition]:
             title = "Unknown nodes are trying to connect"
             details = [describe_unknown(cluster.unknown_nodes)]
             yield Condition("unknown-nodes", State.FAILING, title, details.copy, REVERT_DELAY_S)
+
+
+def _check_mass_loss(view: View) -> Condition:
+    if details := list_mass_loss_warnings(view.all(Node)):
+        title = "Most nodes were lost at once, so replacements are paced"
+        return Condition("mass-loss", State.FAILING, title, details.copy, NODE_DELAY_S)
+    return Condition("mass-loss", State.HEALTHY, "Replacements are no longer paced")
 
 
 def _check_node(view: View, node: Node, unreachable: Collection[str], now_ns: int) -> Condition:

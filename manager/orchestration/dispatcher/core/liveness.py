@@ -137,6 +137,11 @@ class Liveness:
         """Return the nodes that have been silent for longer than expected of a healthy node."""
         return (id_ for id_, activity in self._silent(now, SUSPICIOUS_S) if activity.is_seen)
 
+    def overdue(self, now: float) -> set[NodeId]:
+        """Return the suspicious nodes, and the nodes that are late to reach a new leader."""
+        silent = self._silent(now, SUSPICIOUS_S)
+        return {id_ for id_, _ in silent if self.silent_s(now, id_) >= SUSPICIOUS_S}
+
     def _silent(self, now: float, min_s: float) -> Iterator[tuple[NodeId, _Activity]]:
         """Yield the nodes that have been silent for at least `min_s` or not seen in this term."""
         for node_id, activity in self._nodes.items():

@@ -250,12 +250,11 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         id=request.node_id, name=name, role=request.role, description=description
     )
     changed = replace(
-        _with_unresponsive(node, False, tx.now_ns),
+        _with_state(node, NodeState.READY, False, tx.now_ns),
         name=name,
         description=without_foreign_key(
             tx, node, _merge_description(node.description, description)
         ),
-        state=NodeState.READY,
         message="",
         runs_tasks=True,
     )
@@ -316,29 +315,33 @@ def record_volume_deletion(tx: Transaction, node_id: NodeId, deleted: VolumeDele
             tx.update(replace(node, removed_volumes=remaining))
 
 
-def set_state(
+def set_state(  # noqa: PLR0913 - the parts of a node's state
     tx: Transaction,
     node_id: NodeId,
     state: NodeState,
     reason: str,
     *,
     is_unresponsive: bool = False,
+    is_mass_loss: bool = False,
 ) -> bool:
     """Set a node's state, and return whether the node exists."""
     node = tx.get(Node, node_id)
     if node is not None and (node.state, node.is_unresponsive) != (state, is_unresponsive):
         message = reason if state is NodeState.DOWN or is_unresponsive else ""
-        node = _with_unresponsive(node, is_unresponsive, tx.now_ns)
-        tx.update(replace(node, state=state, message=message))
+        node = replace(_with_state(node, state, is_unresponsive, tx.now_ns), message=message)
         if state is NodeState.DOWN:
+            node = replace(node, is_mass_lost=is_mass_loss and node.runs_tasks)
             _withdraw_leader_claims(tx, node_id)
+        tx.update(node)
     return node is not None
 
 
-def _with_unresponsive(node: Node, is_unresponsive: bool, now_ns: int) -> Node:
+def _with_state(node: Node, state: NodeState, is_unresponsive: bool, now_ns: int) -> Node:
     if node.is_unresponsive and not is_unresponsive:
         node = replace(node, unresponsive_until_ns=now_ns)
-    return replace(node, is_unresponsive=is_unresponsive)
+    if (state is NodeState.DOWN) != (node.state is NodeState.DOWN):
+        node = replace(node, state_changed_at_ns=now_ns)
+    return replace(node, state=state, is_unresponsive=is_unresponsive)
 
 
 def _withdraw_leader_claims(tx: Transaction, node_id: NodeId) -> None:

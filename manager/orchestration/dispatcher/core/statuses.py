@@ -132,7 +132,7 @@ def _with_timestamps(task: Task, now_ns: int) -> Task:
     if not task.is_terminal:
         # A terminated task stays marked as lost. It did not fail, so it does not count as an
         # attempt.
-        task = replace(task, lost_at_ns=None)
+        task = replace(task, lost_at_ns=None, is_paced=False)
     if status.state is TaskState.RUNNING and status.is_healthy and task.healthy_at_ns is None:
         return replace(task, healthy_at_ns=now_ns)
     if status.is_up and not status.is_healthy and task.unhealthy_at_ns is None:

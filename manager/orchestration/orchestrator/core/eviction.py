@@ -9,6 +9,7 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
+from skep.manager.orchestration.orchestrator.core.pacing import defer_replacement
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import is_held_back
 from skep.manager.orchestration.orchestrator.core.restart import steady_after_ns
@@ -62,6 +63,8 @@ def replace_lost(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> Non
         # The task is pinned to this node, so wait for the node to recover.
         if old.lost_at_ns is None:
             plan.decide().mark_lost(old, snapshot.now_ns, reason)
+        return
+    if defer_replacement(snapshot, old, reason, plan):
         return
     if (
         slot.predecessors

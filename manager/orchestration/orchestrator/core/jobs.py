@@ -28,6 +28,7 @@ from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import RestartPolicy, ServiceMode, ServiceSpec
 from skep.manager.orchestration.orchestrator.core.concurrency import start_waiting_run
 from skep.manager.orchestration.orchestrator.core.desired_slots import eligible_nodes
+from skep.manager.orchestration.orchestrator.core.pacing import defer_replacement
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.restart import (
     may_restart,
@@ -257,7 +258,9 @@ class _RunReconciler:
             return self._replace_terminated(tasks, plan)
         if latest.pinned_node_id is not None:
             return self._wait_for_node(latest, plan)
-        self._replace_lost(live, plan)
+        reason = self.snapshot.loss_reason(latest) or ""
+        if not defer_replacement(self.snapshot, latest, reason, plan):
+            self._replace_lost(live, plan)
         return Phase.BUSY
 
     def _may_start(self, task: Task) -> bool:
@@ -353,7 +356,7 @@ class _RunReconciler:
         for task in lost:
             reason = self.snapshot.loss_reason(task) or ""
             if task.node_id in self.snapshot.nodes and _is_started(task):
-                if task.lost_at_ns is None:
+                if task.lost_at_ns is None or task.is_paced:
                     decision.mark_lost(task, self.snapshot.now_ns, reason)
             else:
                 decision.set_desired(task, DesiredState.SHUTDOWN, reason)

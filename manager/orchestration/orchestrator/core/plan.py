@@ -58,9 +58,9 @@ class Decision:
         """Remove a provisional task. It stops like any other task of its slot."""
         self.set_desired(task.as_regular(), DesiredState.REMOVE, reason)
 
-    def mark_lost(self, task: Task, now_ns: int, reason: str) -> None:
+    def mark_lost(self, task: Task, now_ns: int, reason: str, *, is_paced: bool = False) -> None:
         """Mark a task as lost. It remains desired, since it may still be running."""
-        self.updated[task.id] = replace(task, lost_at_ns=now_ns)
+        self.updated[task.id] = replace(task, lost_at_ns=now_ns, is_paced=is_paced)
         self.notes.append(f"task={task.id} slot={task.name} to=lost why={reason}")
 
     def mark_steady(self, task: Task) -> None:

@@ -434,6 +434,8 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
         since_ns = max(min(created, default=since_ns), _unresponsive_until_ns(snapshot, slot))
     since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot), _stopped_at_ns(snapshot, slot))
     since_ns = max(since_ns, snapshot.service.hold_ended_at_ns)
+    if current.awaits_pacing:
+        since_ns = snapshot.now_ns
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
     for task in slot.tasks:
         if task.revision != current.revision and task.finished_at_ns is not None:

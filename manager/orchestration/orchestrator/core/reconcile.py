@@ -18,11 +18,12 @@ No state is kept between passes. Step 3 depends on the slot's current task (see 
 - A task that exited and is no longer desired has exhausted the restart policy. It is not replaced
   until the spec changes.
 
-If a task's node is lost, the task is replaced immediately but remains desired until its successor
-is healthy. If the node recovers first, the task is kept and the successor is stopped. A task that
-is evicted from a healthy node (drained, or no longer eligible) also runs until its successor is
-healthy. Only on a drained node is it stopped without a successor, after a deadline. A task that
-forbids overlap (`Snapshot.forbids_overlap`) stops as soon as its successor is prepared.
+If a task's node is lost, the task is replaced immediately, or in its turn after a mass loss
+(`pacing`), but remains desired until its successor is healthy. If the node recovers first, the task
+is kept and the successor is stopped. A task that is evicted from a healthy node (drained, or no
+longer eligible) also runs until its successor is healthy. Only on a drained node is it stopped
+without a successor, after a deadline. A task that forbids overlap (`Snapshot.forbids_overlap`)
+stops as soon as its successor is prepared.
 
 A replacement waits with desired state READY until its predecessor has stopped and the restart delay
 has elapsed. Unless the predecessor forbids overlap, the wait has a timeout, so that an unresponsive

@@ -249,7 +249,7 @@ def _update_next_slots(
     unreachable = find_unreachable(snapshot, outdated)
     if unreachable:
         plan.recheck(snapshot.now_ns + RECHECK_NS)
-    skipped = {leader, *changed, *unreachable}
+    skipped = {leader, *changed, *unreachable, *_find_paced(status, updates)}
     remaining = [slot for slot in outdated if slot.number not in skipped]
     on_trial = created if status.is_unproven else 0
     handed_over = _hand_over(snapshot, status, updates, plan, on_trial)
@@ -266,6 +266,17 @@ def _update_next_slots(
         _update_slot(snapshot, slot, status.policy, plan)
         changed.add(slot.number)
     return changed
+
+
+def _find_paced(status: UpdateStatus, updates: list[SlotUpdate]) -> set[int]:
+    """Return the slots that an update leaves alone while replacements are paced, unless forced.
+
+    Updating the lost slots would bypass the pacing, and the serving slots carry all of the load.
+    """
+    slots = [update.slot for update in updates]
+    if status.ignores_budget or not any(slot.current.awaits_pacing for slot in slots):
+        return set()
+    return {slot.number for slot in slots if slot.current.awaits_pacing or slot.is_serving}
 
 
 def _next_slots(
@@ -318,7 +329,8 @@ def _hand_over(
     if leader is not None:
         # It may be waiting for another service, whose progress does not trigger a pass.
         plan.recheck(snapshot.now_ns + RECHECK_NS)
-    due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number != leader]
+    skipped = {leader, *_find_paced(status, updates)}
+    due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number not in skipped]
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
     blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
     due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked))

@@ -19,6 +19,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.tasktext import Text
+from skep.explain.mass_loss import PACED
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.allocator.core.networks import vip_networks
 from skep.manager.orchestration.orchestrator.core.canary import (
@@ -129,6 +130,7 @@ def service_view(view: View, service: Service) -> ServiceView:
             if service.holds and count
             else ()
         ),
+        *_pacing_problems(tasks),
         *_problems(service, _without_held(service, tasks)),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
@@ -314,6 +316,13 @@ def _no_eligible_node_problems(view: View, snapshot: Snapshot, count: int) -> tu
     return (unschedulable_problem(requirements, loads),)
 
 
+def _pacing_problems(tasks: Iterable[Task]) -> tuple[Problem, ...]:
+    """Return a problem if lost tasks are waiting for their turn to be replaced."""
+    paced = sorted((task for task in tasks if task.awaits_pacing), key=lambda task: task.slot)
+    slots = tuple(task.name for task in paced[:SLOTS_LIMIT])
+    return (Problem(slots=slots, text=PACED),) if paced else ()
+
+
 def _oom_problems(tasks: Iterable[Task]) -> tuple[Problem, ...]:
     """Return a problem for each running task in which processes were OOM-killed."""
     return tuple(
@@ -447,12 +456,13 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
     )
     waiting_ids = {task.id for task in waiting}
     tasks = tuple(task for task in tasks if task.id not in waiting_ids)
+    problems = (*_pacing_problems(tasks), *_job_problems(run, tasks), *missing)
     status = ServiceView(
         service=service,
         running=len({task.run_slot for task in tasks if task.run in active and is_running(task)}),
         desired=0 if service.is_removing else _desired(service, run, completed),
         is_converged=not service.is_removing and (is_finished or bool(waiting)),
-        problems=(*_job_problems(run, tasks), *missing, *_oom_problems(tasks))[:PROBLEMS_LIMIT],
+        problems=(*problems, *_oom_problems(tasks))[:PROBLEMS_LIMIT],
         completed=completed,
         given_up=given_up,
     )
