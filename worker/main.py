@@ -38,6 +38,7 @@ from skep.domain.rows.nodes import (
     NodeDescription,
     NodeRole,
 )
+from skep.domain.rows.outages import NETPROXY
 from skep.domain.spec.service import PROCESS
 from skep.errors import Fatal, Rejected
 from skep.identity.adapters.credentials import Credentials, check_identity_release
@@ -289,7 +290,9 @@ async def _run(
         ),
     ):
         env.spawn(name, work)
-    watchers = describer.watch(agent.update_description, reclaimer)
+    watchers = describer.watch(
+        agent.update_description, reclaimer, partial(agent.outages.record, NETPROXY)
+    )
     log.info("worker=%s state=started managers=%s", config.name, ",".join(config.managers))
     lock_code()
     _freeze_heap()

@@ -7,7 +7,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId
-from skep.domain.messages.endpoints import Endpoint, NetworkEntry, NodeEntry, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    Endpoint,
+    NetworkEntry,
+    NodeEntry,
+    ServiceEndpoints,
+    prefer_healthy,
+)
 from skep.domain.rows.datapaths import PathState, PathTransport
 from skep.errors import Retryable
 from skep.netproxy.core.probes import PathKey
@@ -33,24 +39,31 @@ class ClusterSnapshot:
     """The failed paths from this node."""
 
 
+# Best first.
+_USABLE_PATHS = (PathState.OK, PathState.SMALL_ONLY)
+
+
 def select_backends(
     endpoints: Sequence[Endpoint], network: NetworkEntry, avoided: Mapping[PathKey, PathState]
 ) -> Sequence[Endpoint]:
     """Return the endpoints that get new connections from this node on a network.
 
-    Every load balancer uses this function. A task behind a failed path is used only if the service
-    has no better task, so a wrong probe result cannot make a service unavailable.
+    Every load balancer uses this function. It prefers tasks that are not behind a dead path, then
+    tasks that are known to be healthy, then the best path. Some task is always returned, so a wrong
+    probe result or an expired check cannot make a service unavailable.
     """
     if not avoided:
-        return endpoints
+        return prefer_healthy(endpoints)
     transport = PathTransport.WIREGUARD if network.is_encrypted else PathTransport.VXLAN
-    by_state: dict[PathState, list[Endpoint]] = {}
+    by_rank: dict[tuple[bool, int], list[Endpoint]] = {}
     for endpoint in endpoints:
         if any(item.network_id == network.network_id for item in endpoint.attachments):
             state = avoided.get(PathKey(endpoint.node_id, PathTransport.MESH))
             state = state or avoided.get(PathKey(endpoint.node_id, transport), PathState.OK)
-            by_state.setdefault(state, []).append(endpoint)
-    return by_state.get(PathState.OK) or by_state.get(PathState.SMALL_ONLY) or endpoints
+            if state in _USABLE_PATHS:
+                rank = endpoint.is_health_unknown, _USABLE_PATHS.index(state)
+                by_rank.setdefault(rank, []).append(endpoint)
+    return by_rank[min(by_rank)] if by_rank else prefer_healthy(endpoints)
 
 
 def check_encryption(networks: Iterable[NetworkEntry], reason: str) -> None:

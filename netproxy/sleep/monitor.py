@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 
 from skep.domain.base import SECOND_NS, NetworkId, NodeId, ServiceId, TaskId
-from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
+from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints, prefer_healthy
 from skep.domain.messages.netproxy_errors import NetproxyError, service_error
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity, TaskActivity
 from skep.errors import Rejected, Retryable
@@ -176,7 +176,7 @@ class SleepMonitor:
         for network in self._snapshot.networks.values() if self._snapshot.avoided else ():
             if network.network_id == network_id or (network_id is None and network.is_ingress):
                 return select_backends(gate.service.endpoints, network, self._snapshot.avoided)
-        return gate.service.endpoints
+        return prefer_healthy(gate.service.endpoints)
 
     async def _sample_forever(self) -> None:
         while True:

@@ -25,6 +25,7 @@ from skep.domain.messages.preflight import CHECKS_LIMIT
 from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT
 from skep.domain.rows.datapaths import CHECKED_PATHS_LIMIT, REPORTED_FAILURES_LIMIT
+from skep.domain.rows.outages import STALE_TASKS_LIMIT
 from skep.domain.rows.positions import HELD_TASKS_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
@@ -104,6 +105,13 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "instance_id": WORD,
         "managers": Budget(length=1 * KIB, items=256),
         "tasks": Budget(items=HELD_TASKS_LIMIT),
+        "outages": Budget(items=4),
+    },
+    "OutageReport": {"outages": Budget(items=4)},
+    "NodeOutage": {
+        "component": WORD,
+        "reason": TEXT,
+        "stale_task_ids": Budget(length=128, items=STALE_TASKS_LIMIT),
     },
     "StatePosition": {"epoch_id": WORD},
     "HeldTask": {

@@ -49,13 +49,18 @@ def find_leader(tasks: Iterable[Task]) -> Task | None:
     A former leader withdraws its claim only when its next check fails, or never if its node is
     frozen or partitioned. If several tasks claim to lead, the claim that managers received last
     therefore wins, and then the lowest slot. The dispatcher withdraws the claims of a lost node.
+    A claim that can no longer be confirmed counts only if there is no other.
     """
     claimants = (
         task
         for task in tasks
         if task.status.is_leader and not task.is_terminal and task.lost_at_ns is None
     )
-    return max(claimants, key=lambda task: (task.leader_at_ns, -task.slot, task.id), default=None)
+    return max(claimants, key=_rank_claim, default=None)
+
+
+def _rank_claim(task: Task) -> tuple[bool, int, int, str]:
+    return not task.status.is_health_unknown, task.leader_at_ns, -task.slot, task.id
 
 
 def has_slot(text: str) -> bool:

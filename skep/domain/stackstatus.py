@@ -218,7 +218,7 @@ def _find_tolerated_problem(view: ServiceView, *, is_complete: bool) -> StackWar
     codes = {problem.cause.code for problem in view.problems} - {ProblemCode.PROCESSES_KILLED}
     if view.phase not in (Phase.STARTING, Phase.GAVE_UP) or not view.running or not codes:
         return None
-    if ProblemCode.NO_NODE in codes:
+    if ProblemCode.NO_NODE in codes or ProblemCode.DEGRADED in codes:
         return None
     is_within_ratio = (
         update is not None

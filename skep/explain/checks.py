@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.problems import TaskReason
+from skep.domain.rows.states import TaskState
+from skep.domain.tasktext import Text
 from skep.explain.advice import Advice
 from skep.explain.text import format_duration, short_id
 
-_ADVICE = "the check is retried at its interval, and its last result applies until then"
+_ADVICE = "the check is retried, and its last result applies until it expires"
 
 
 def with_check_error(
@@ -21,12 +23,21 @@ def with_check_error(
     )
     if task is None or not task.is_wanted or task.lost_at_ns is not None:
         return problem
+    if task.status.is_health_unknown and task.status.state is TaskState.RUNNING:
+        return problem
     error = task.status.check_error
     if problem is None:
         return f"task {short_id(task.id)} keeps running, but its {error}", _ADVICE
     message, advice = problem
     is_reported = task is history[-1] and task.status.reason is TaskReason.CHECK_NOT_STARTED
     return problem if is_reported else (f"{message}; its {error}", advice)
+
+
+def describe_unknown(status: TaskStatus) -> Text:
+    """Return why a running task's health is unknown, or "" if it is known."""
+    if not (status.is_health_unknown and status.state is TaskState.RUNNING):
+        return ""
+    return status.check_error or "its node cannot report its status"
 
 
 def describe_replacement(task: Task, now_ns: int) -> str:

@@ -16,11 +16,12 @@ from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.outages import AGENT, NETPROXY, NodeOutage
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
-from skep.explain import canary, remedies, sleep, slots, state
+from skep.explain import canary, outages, remedies, sleep, slots, state
 from skep.explain.advice import (
     Action,
     Advice,
@@ -522,7 +523,7 @@ def _disk_warnings(inputs: DiagnosisInput) -> list[Observation]:
 
 
 def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
-    """Return findings for nodes that are down, drained, paused, or out of disk space.
+    """Return findings for nodes that are down, drained, paused, full, or have an outage.
 
     A node is reported only if it has tasks of the service, or the service has pending tasks.
     """
@@ -557,6 +558,9 @@ def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
             advice = as_advice(
                 "free up disk space; until then, tasks on this node cannot start or stop"
             )
+        elif relevant := [item for item in node.current_outages if _needs(inputs.service, item)]:
+            what = f"{outages.describe_outage(relevant[0])}; {tasks}"
+            advice = as_advice(outages.advise(relevant[0].component))
         elif node.availability is Availability.DRAIN and not survives_drain(
             inputs.view.service.spec
         ):
@@ -569,6 +573,10 @@ def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
             continue
         findings.append(Observation(subject=f"node {node.name}", message=what, advice=advice))
     return findings
+
+
+def _needs(service: Service, outage: NodeOutage) -> bool:
+    return outage.component in (service.spec.task.engine, NETPROXY, AGENT)
 
 
 def _activate_advice(node: Node) -> Advice:

@@ -29,10 +29,11 @@ from skep.explain.advice import (
     restart_command,
     rollback_command,
 )
-from skep.explain.checks import describe_replacement, with_check_error
+from skep.explain.checks import describe_replacement, describe_unknown, with_check_error
 from skep.explain.conditions import describe_delay, describe_status, omits_exit_code
 from skep.explain.encryption import describe_missing_encryption
 from skep.explain.mass_loss import PACED, PACED_ADVICE
+from skep.explain.outages import describe_outage
 from skep.explain.text import format_duration, format_time, pluralize, short_id, times
 
 _NODE_LABELS = "node.labels."
@@ -199,6 +200,8 @@ def _diagnose_running(
             return f"node {node.name} is drained; the task is kept by the disruption budget", ""
         message = "moved" if task.pinned_node_id is None else "stopped"
         return f"node {node.name} is drained; the task is being {message}", ""
+    if task.status.is_health_unknown:
+        return _diagnose_unknown(task, service, nodes)
     if task.status.is_unready:
         since = format_duration(now_ns - (task.ready_changed_at_ns or task.updated_at_ns))
         return _diagnose_unready(f"has not been ready for {since}", task, service, nodes)
@@ -213,6 +216,19 @@ def _diagnose_running(
     if update is not None and update.state.is_paused:
         return f"still on revision {task.revision}: the update is paused", ""
     return f"still on revision {task.revision}: waiting to be updated", ""
+
+
+def _diagnose_unknown(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> SlotProblem:
+    """Diagnose a running task for which a check's result has expired."""
+    outage = _engine_problem(task, service, nodes)
+    traffic = "traffic only if no task is healthy" if task.status.is_ready else "no traffic"
+    message = (
+        f"the health of {_name_task(task, nodes)} is unknown: "
+        f"{outage or describe_unknown(task.status)}; it keeps running, and receives {traffic}"
+    )
+    if outage or not task.status.check_error:
+        return message, ""
+    return message, "if the check keeps failing to run: " + restart_command(service.name)
 
 
 def _diagnose_unready(
@@ -260,9 +276,8 @@ def diagnose_waiting(
 def _engine_problem(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> str:
     """Return why the service's engine is unavailable on the task's node, or "" if available."""
     engine, node = service.spec.task.engine, nodes.get(task.node_id) if task.node_id else None
-    if node is None or engine in node.description.engines:
-        return ""
-    return dict(node.description.attributes).get(engine, "")
+    outage = None if node is None else node.find_outage(engine)
+    return "" if outage is None else describe_outage(outage)
 
 
 def _diagnose_fencing(
@@ -321,7 +336,7 @@ def _diagnose_starting(
         reason = f": {message}" if message else ""
         what = f"{_name_task(task, nodes)} has been {state} for {since}{reason}"
     # A task that cannot reach its engine reports that itself.
-    is_retrying = task.status.reason is TaskReason.RETRYING
+    is_retrying = task.status.reason in (TaskReason.RETRYING, TaskReason.BLOCKED)
     if not is_retrying and (problem := _engine_problem(task, service, nodes)):
         what += f"; {problem}"
     if retained is not None:
@@ -473,6 +488,8 @@ def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, 
         )
         + command(f"skep node update NODE --label-add {SYSTEM_MEMORY_LABEL}=SIZE"),
         "engine": f"no other node has the '{task.engine}' engine",
+        "engine outage": "restore the engine on the nodes that show it as unavailable: "
+        + command("skep node ls"),
         "encryption": _encryption_advice(nodes.values()),
         "constraints": _constraint_advice(task.placement.constraints, nodes.values()),
         "max replicas": f"max replicas per node is {max_replicas}: raise the limit, or add a node",

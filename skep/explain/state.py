@@ -91,11 +91,13 @@ def describe_service(view: ServiceView) -> Description:
         reasons = (*reasons, release)
     if view.phase is Phase.GAVE_UP and not reasons:
         return Description("", "Exited", "")  # The tasks ran once, as intended.
-    if view.phase is Phase.STARTING and view.problems and not is_failing(view):
-        title = "Not ready"
+    codes = {problem.cause.code for problem in view.problems}
+    if view.phase is Phase.STARTING and view.problems:
+        title = title if is_failing(view) else "Not ready"
+        title = "Degraded" if ProblemCode.DEGRADED in codes else title
     if view.service.is_sleeping and view.phase in _ASLEEP and not view.problems:
         severity, title = _ASLEEP[view.phase]
-    if view.path_problems and severity == "good":
+    if (view.path_problems or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
         severity = "busy"
     reasons += view.path_problems[:1]
     return Description("bad" if is_failing(view) else severity, title, "; ".join(reasons))

@@ -102,6 +102,8 @@ def _describe_checks(old: TaskStatus, new: TaskStatus) -> list[str]:
         phrases.append(str(describe_status(new)) if is_explained else "not ready")
     elif new.is_available and old.is_unready and old.state is TaskState.RUNNING:
         phrases.append("ready again")
+    if old.is_health_unknown != new.is_health_unknown:
+        phrases.append("health unknown" if new.is_health_unknown else "health known again")
     if old.is_leader != new.is_leader:
         phrases.append("leader check passing" if new.is_leader else "no longer the leader")
     return phrases

@@ -7,16 +7,21 @@ from collections.abc import Collection
 from skep.domain.base import lookup
 from skep.domain.messages.managers import ListManagersResponse
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeRole, NodeState
-from skep.explain import datapaths
+from skep.explain import datapaths, outages
 from skep.listing.fields import Field, Fields
 
 
 def _severity(node: Node) -> str:
     if node.is_rebooting:
         return ""
-    if node.is_unresponsive or node.is_ahead:
+    if node.is_unresponsive or node.is_ahead or node.current_outages:
         return "bad"
     return {NodeState.READY: "good", NodeState.DOWN: "bad"}.get(node.state, "")
+
+
+def _status(node: Node) -> str:
+    is_ready = node.status == NodeState.READY.value
+    return ((is_ready and outages.summarize_node(node)) or node.status).capitalize()
 
 
 def duplicate_warning(node: Node) -> str:
@@ -83,7 +88,8 @@ def fields(
         Field("", "HOSTNAME", lambda node: node.name, is_hidden=True),
         Field("address", "ADDRESS", address),
         Field("role", "ROLE", lambda node: node.role.value),
-        Field("status", "STATUS", lambda node: node.status, str.capitalize, severity=_severity),
+        Field("status", "", lambda node: node.status),
+        Field("", "STATUS", _status, severity=_severity),
         Field("availability", "AVAILABILITY", lambda node: node.availability.value, str.capitalize),
         Field("", "MANAGER STATUS", manager_status),
         Field(
@@ -102,6 +108,7 @@ def fields(
             is_hidden=not show_paths,
         ),
         Field("path_problems", "", lambda node: list(datapaths.describe_node(node))),
+        Field("outages", "", lambda node: list(outages.describe_node(node))),
         Field("", "SELF", lambda node: str(node.id in serving).lower(), is_hidden=True),
         Field("", "ENGINE VERSION", engine, is_hidden=True),
         Field("", "TLS STATUS", tls_status, is_hidden=True),

@@ -11,7 +11,7 @@ from typing import Any
 from skep.client import Cluster, NotFound, PermissionDenied
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Task
-from skep.explain import datapaths
+from skep.explain import datapaths, outages
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import list_revert_warnings
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
@@ -51,6 +51,7 @@ async def _nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
         if node.description.disk_alert
     ]
     for node in matching:
+        notes += (f"skep: warning: {node.name}: {text}" for text in outages.describe_node(node))
         if node.jobs_end_at_ns is not None:
             from skep.explain import drains
 

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.imagename import without_digest
 from skep.domain.spec.service import Port, PortMode, ServiceSpec
+from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_delay, describe_status
 from skep.explain.mass_loss import PACED
 from skep.explain.text import ago, fit, printable, to_seconds
@@ -213,7 +214,7 @@ def _details(context: _TaskContext) -> Fields[Task]:
         Field("service", "", lambda task: task.service_name),
         Field("slot", "", lambda task: task.slot),
         Field("state", "", lambda task: task.status.state.value),
-        Field("healthy", "", lambda task: task.status.is_healthy),
+        Field("healthy", "", _is_healthy),
         Field("ready", "", lambda task: task.status.is_available),
         Field("leader", "", lambda task: task.id in context.leaders),
         Field("since", "", _since),
@@ -228,6 +229,10 @@ def _details(context: _TaskContext) -> Fields[Task]:
     )
 
 
+def _is_healthy(task: Task) -> bool | None:
+    return None if task.status.is_health_unknown else task.status.is_healthy
+
+
 def _since(task: Task) -> float:
     return to_seconds(task.status.since_ns or task.updated_at_ns) or 0.0
 
@@ -239,6 +244,7 @@ def state_text(task: Task, *, is_leader: bool = False) -> str:
         "leader": is_leader,
         "unhealthy": task.status.is_up and not task.status.is_healthy,
         "not ready": task.status.is_unready,
+        "health unknown": bool(describe_unknown(task.status)),
     }
     if any(notes.values()):
         text += f" ({', '.join(note for note, applies in notes.items() if applies)})"
@@ -249,7 +255,7 @@ def _severity(task: Task) -> str:
     state = task.status.state
     if state in (TaskState.FAILED, TaskState.REJECTED):
         return "bad"
-    if task.status.is_up and not task.status.is_unready:
+    if task.status.is_up and not (task.status.is_unready or task.status.is_health_unknown):
         return "good" if task.status.is_healthy else "bad"
     return "busy" if task.is_wanted and not task.is_terminal else ""
 
@@ -276,6 +282,8 @@ def _diagnostic_message(task: Task) -> str:
 
     This is what users look for when a service is stuck or an update is slow.
     """
+    if unknown := describe_unknown(task.status):
+        return str(unknown)
     state, message = task.status.state, describe_delay(task.status)
     is_stuck = state in (TaskState.PREPARING, TaskState.STARTING)
     is_killed = state is TaskState.SHUTDOWN and task.status.exit_code == EXIT_KILLED

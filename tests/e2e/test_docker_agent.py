@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import signal
 from collections.abc import Iterator
@@ -19,13 +18,9 @@ from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.storage import FileReference
 from skep.domain.tasktext import reveal
 from skep.runtime.disk import RealDisk
-from skep.worker.adapters import description
-from skep.worker.adapters.description import docker_notes, watch_docker
-from skep.worker.engine.docker.adapters import api
+from skep.worker.agent.outages import OutageMonitor
 from skep.worker.engine.docker.adapters.files import RUN_DIR, unmount_tmpfs
-from skep.worker.engine.docker.core.description import DockerNotes
 from tests.e2e.dockerbench import Bench, assignment, eventually, on_bench
-from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
 from tests.unit.worker.test_main import agent_process, fake_leader, until
 
@@ -117,44 +112,28 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
         unmount_tmpfs(RUN_DIR / NODE_ID / "secrets")
 
 
-def test_unavailable_engine_is_withdrawn_until_it_returns(
-    tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
+def test_stopped_or_hung_engine_is_an_outage_until_it_returns(
+    tmp_path: Path, docker: Dockerd
 ) -> None:
-    monkeypatch.setattr(description, "DOCKER_PERIOD_S", 0.02)
-    monkeypatch.setattr(description, "DOCKER_OUTAGE_S", 0.5)
-    monkeypatch.setattr(api, "READ_DEADLINE_S", 10.0 if podman.IS_ENABLED else 0.5)
-
     async def body(bench: Bench) -> None:
-        output: list[DockerNotes] = []
-        await bench.engine.existing()
-        first = await docker_notes(bench.engine)
-        assert first.engines == ("docker",)
-        following = asyncio.create_task(watch_docker(bench.env, bench.engine, first, output.append))
+        monitor = OutageMonitor(bench.env, {"docker": bench.engine.ping}, lambda outages: None)
+        await bench.engine.ping()
+        monitor.start(lambda: None)
 
-        def last_report_has(*engines: str) -> bool:
-            return bool(output) and output[-1].engines == engines
-
-        # A brief outage has no effect.
-        docker.kill(signal.SIGKILL)
-        docker.start()
-        await eventually(lambda: bench.engine.watch.unavailable_since is None)
-        assert output == []
+        def get_reason() -> str:
+            monitor.ping_soon("docker")
+            outage = monitor.find("docker")
+            return "" if outage is None else outage.reason
 
         docker.kill(signal.SIGKILL)
-        await eventually(last_report_has)
-        assert "cannot connect to the Docker engine at unix:" in dict(output[-1].notes)["docker"]
+        await eventually(lambda: "cannot connect to the Docker engine at unix:" in get_reason())
         docker.start()
-        await eventually(lambda: last_report_has("docker"))
-        assert output[-1] == first
-
-        # A hung engine counts as unavailable.
+        await eventually(lambda: not get_reason())
         docker.pause()
-        await eventually(last_report_has)
+        await eventually(lambda: get_reason() == "it does not respond")
         docker.resume()
-        await eventually(lambda: last_report_has("docker"))
-        following.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await following
+        await eventually(lambda: not get_reason())
+        monitor.stop()
 
     try:
         on_bench(tmp_path, docker, body)

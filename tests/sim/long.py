@@ -119,6 +119,8 @@ SCENARIOS = {
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
     "eager-checks": "tests.sim.scenarios.agent_time:eager_checks",
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
+    "brief-engine-outages": "tests.sim.scenarios.engine_outages:brief_engine_outages",
+    "lasting-engine-outages": "tests.sim.scenarios.engine_outages:lasting_engine_outages",
     "failing-relays": "tests.sim.scenarios.relays:failing_relays",
     "preflight": "tests.sim.scenarios.preflight:preflight",
     "host-drift": "tests.sim.scenarios.host_drift:host_drift",

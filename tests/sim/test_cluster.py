@@ -223,6 +223,8 @@ STEPS = (
     "eager-checks",
     "unresponsive-routers",
     "failing-relays",
+    "brief-engine-outages",
+    "lasting-engine-outages",
     "preflight",
     "standby",
     "one-off-runs",

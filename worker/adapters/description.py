@@ -4,9 +4,8 @@ The netproxy starts at the same time as the agent, so the agent waits briefly fo
 register with a complete description. A node without a netproxy still registers, with an attribute
 that reports the problem. If the netproxy stops responding later, the description does not change.
 
-A short Docker outage, such as an engine upgrade, does not change it either, because engine calls
-are retried. After a longer outage the engine is removed from the description until it responds
-again, so that managers schedule its tasks elsewhere.
+Neither does an outage of the Docker engine. Both are reported as outages (see
+`skep.worker.agent.outages`).
 
 The agent persists each task state change before acting on it, which fails on a full disk. The
 description reports this, so that managers schedule tasks elsewhere and can show why the node's
@@ -71,10 +70,10 @@ RETRY_DELAY_S = 0.1
 NETWORK_PERIOD_S = 5.0
 # Every new description opens a new session, and some machines change their routes constantly.
 HOST_PAUSE_S = 30.0
-# Shorter than the agent's retry period, so that the replacement for a failed task is not scheduled
-# on this node again.
-DOCKER_OUTAGE_S = 10.0
-DOCKER_PERIOD_S = 2.0
+# Polling more often would account for 10% of an idle agent's CPU usage.
+DOCKER_PERIOD_S = 10.0
+# Applies until a component responds, or responds again.
+RETRY_PERIOD_S = 1.0
 
 
 class NodeDescriber:
@@ -132,9 +131,15 @@ class NodeDescriber:
         self._on_change(self._description())
 
     def watch(
-        self, on_change: Callable[[NodeDescription], None], reclaimer: Reclaimer
+        self,
+        on_change: Callable[[NodeDescription], None],
+        reclaimer: Reclaimer,
+        on_poll: Callable[[str], None] = lambda failure: None,
     ) -> list[asyncio.Task[None]]:
-        """Start `reclaimer` and the watchers, and call `on_change` with each new description."""
+        """Start `reclaimer` and the watchers, and call `on_change` with each new description.
+
+        `on_poll` is called with the error of each poll of the netproxy, or with "" on success.
+        """
         self._on_change = on_change
 
         def network_changed(notes: Pairs) -> None:
@@ -171,7 +176,9 @@ class NodeDescriber:
                     on_change(self._description())
                     await self._env.clock.sleep(HOST_PAUSE_S)
 
-        network = watch_network(self._env, self._netproxy, self._network_notes, network_changed)
+        network = watch_network(
+            self._env, self._netproxy, self._network_notes, network_changed, on_poll
+        )
         storage = self._storage.watch(self._storage_notes, storage_changed)
         watchers = [
             self._env.spawn("description/network", network),
@@ -313,25 +320,34 @@ async def network_notes(env: Env, address: str) -> Pairs:
 
 
 async def watch_network(
-    env: Env, address: str, previous: Pairs, on_change: Callable[[Pairs], None]
+    env: Env,
+    address: str,
+    previous: Pairs,
+    on_change: Callable[[Pairs], None],
+    on_poll: Callable[[str], None] = lambda failure: None,
 ) -> None:
     """Call `on_change` whenever the netproxy attributes change.
 
-    `previous` holds the last known attributes.
+    `previous` holds the last known attributes. `on_poll` is called with the error of each poll, or
+    with "" if it succeeded.
     """
+    period_s = NETWORK_PERIOD_S
     while address:
         # Connecting costs several times as much as a call, so reuse the channel until a call fails.
         channel = env.transport.channel(address)
         try:
             while True:
-                await env.clock.sleep(env.until_tick(NETWORK_PERIOD_S))
+                await env.clock.sleep(env.until_tick(period_s))
                 notes = await _query_netproxy(channel, NETPROXY_TIMEOUT_S)
+                period_s = NETWORK_PERIOD_S
+                on_poll("")
                 if notes != previous:
                     log.info("notes=changed")
                     previous = notes
                     on_change(notes)
         except (CallError, Rejected):
-            continue
+            period_s = RETRY_PERIOD_S
+            on_poll("it does not respond")
         finally:
             await channel.close()
 
@@ -341,52 +357,26 @@ async def _query_netproxy(channel: Channel, deadline_s: float) -> Pairs:
     return codec.decode(GetAttributesResponse, data).attributes
 
 
-async def docker_notes(engine: DockerEngine, previous: Pairs = ()) -> DockerNotes:
-    """Return the Docker engine's attributes, or report an outage if it does not respond.
-
-    `previous` holds its last known attributes.
-    """
+async def docker_notes(engine: DockerEngine) -> DockerNotes:
+    """Return the Docker engine's attributes, or else the reason why it does not respond."""
     try:
         return DockerNotes(engines=(DOCKER,), notes=await engine.notes())
     except Retryable as error:
-        return DockerNotes(notes=unavailable_attributes(str(error), previous))
+        return DockerNotes(notes=unavailable_attributes(str(error)))
 
 
 async def watch_docker(
     env: Env, engine: DockerEngine, previous: DockerNotes, on_change: Callable[[DockerNotes], None]
 ) -> None:
-    """Call `on_change` whenever the Docker engine's attributes change.
+    """Call `on_change` whenever the Docker engine responds with new attributes.
 
     `previous` holds the last known attributes.
     """
-    unreachable_since: float | None = None
-    polled_at = env.now()
     while True:
-        await env.clock.sleep(env.until_tick(DOCKER_PERIOD_S))
-        if engine.watch.unavailable_since is not None:
-            current = DockerNotes(
-                notes=unavailable_attributes(engine.watch.last_error, previous.notes)
-            )
-        elif (
-            previous.engines
-            and unreachable_since is None
-            and env.now() < polled_at + DOCKER_OUTAGE_S
-        ):
-            # Polling on every tick would account for 10% of an idle agent's CPU usage.
-            continue
-        else:
-            # A hung engine keeps its connections open, so it has to be polled.
-            polled_at = env.now()
-            current = await docker_notes(engine, previous.notes)
-        if current.engines:
-            unreachable_since = None
-        elif unreachable_since is None:
-            unreachable_since = engine.watch.unavailable_since or env.now()
-        is_brief_outage = (
-            unreachable_since is not None and env.now() - unreachable_since < DOCKER_OUTAGE_S
-        )
-        if current == previous or (is_brief_outage and previous.engines):
-            continue
-        log.info("docker=%s notes=changed", "there" if current.engines else "gone")
-        previous = current
-        on_change(current)
+        period_s = DOCKER_PERIOD_S if previous.engines else RETRY_PERIOD_S
+        await env.clock.sleep(env.until_tick(period_s))
+        current = await docker_notes(engine)
+        if current.engines and current != previous:
+            log.info("docker=there notes=changed")
+            previous = current
+            on_change(current)

@@ -92,6 +92,7 @@ class Engines:
             check_mounts=None if self.docker is None else self.docker.check_task_volumes,
             probe_paths=_create_host_paths(env, settings).probe,
             copies=self._create_copy_stores(env),
+            pings={} if self.docker is None else {self.docker.name: self.docker.ping},
         )
 
     def _create_copy_stores(self, env: Env) -> dict[str, CopyStore]:

@@ -20,6 +20,7 @@ from skep.runtime.actor import Actor, InboxFull, Mailbox
 from skep.runtime.env import Env, Timer
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.agent.lineage import Lineage
+from skep.worker.agent.outages import OutageMonitor, Ping
 from skep.worker.agent.state_store import StateStore
 from skep.worker.copies.jobs import CheckJobVolume, CheckMounts
 from skep.worker.copies.tracker import CopyTracker
@@ -142,6 +143,8 @@ class AgentRuntime:
     """Inspects host paths for the leader."""
     copies: Mapping[str, CopyStore] = field(default_factory=dict)
     """Finds the copies of volumes, for each engine that can have any."""
+    pings: Mapping[str, Ping] = field(default_factory=dict)
+    """Tests whether an engine responds, for each engine that has a daemon."""
 
 
 @dataclass
@@ -156,6 +159,7 @@ class AgentView:
     transitions: int = 0
     saves: int = 0
     save_failures: int = 0
+    messages: int = 0
 
 
 @dataclass(frozen=True)
@@ -169,6 +173,7 @@ class AgentParts:
     session: Mailbox[SessionMessage]
     lineage: Lineage
     copies: CopyTracker
+    outages: OutageMonitor
 
 
 class AgentActor(Actor[AgentMessage]):
@@ -236,6 +241,7 @@ class AgentActor(Actor[AgentMessage]):
             self._store.close()
 
     async def handle(self, message: AgentMessage) -> None:
+        self._parts.view.messages += 1
         match message:
             case SessionRestarted():
                 self._step(SessionClosed())
@@ -317,6 +323,7 @@ class AgentActor(Actor[AgentMessage]):
                 self._parts.copies,
                 self._time,
                 runtime.check_volumes,
+                self._parts.outages,
             )
         return self._calls[task_id]
 

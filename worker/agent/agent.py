@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
@@ -10,8 +11,9 @@ from skep.domain.base import TaskId, replace
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import SESSION_FORMAT, RegisterRequest, VolumeDeleted
 from skep.domain.rows.nodes import Node, NodeDescription
+from skep.domain.rows.outages import AGENT, NodeOutage, OutageReport
 from skep.domain.spec.storage import SHARED
-from skep.runtime.actor import Mailbox, Overflow
+from skep.runtime.actor import InboxFull, Mailbox, Overflow
 from skep.runtime.env import Env
 from skep.runtime.supervisor import Child, Supervisor
 from skep.worker.agent.actor import (
@@ -24,12 +26,20 @@ from skep.worker.agent.actor import (
     AgentView,
 )
 from skep.worker.agent.lineage import Lineage
+from skep.worker.agent.outages import PERIOD_S, OutageMonitor
 from skep.worker.copies.jobs import CheckedJobs
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.events import ProcessesKilled, TaskAbandoned, VolumesLost
+from skep.worker.core.events import ChecksExpired, ProcessesKilled, TaskAbandoned, VolumesLost
 from skep.worker.core.held_tasks import list_held_tasks
-from skep.worker.core.session import CopiesReported, DescriptionChanged, SessionCore, VolumeReported
+from skep.worker.core.outages import StallDetector
+from skep.worker.core.session import (
+    CopiesReported,
+    DescriptionChanged,
+    OutagesChanged,
+    SessionCore,
+    VolumeReported,
+)
 from skep.worker.core.task import TaskMachine
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from skep.worker.requests.leader_requests import LeaderRequests
@@ -81,8 +91,17 @@ class Agent:
         self.jobs = CheckedJobs(
             self.copies.inventories, runtime.check_job_volume, runtime.check_mounts
         )
+        self.outages = OutageMonitor(env, runtime.pings, self._report_outages)
+        self._stalls = StallDetector()
         parts = AgentParts(
-            config, runtime, contact, self.view, self._session, self._lineage, self.copies
+            config,
+            runtime,
+            contact,
+            self.view,
+            self._session,
+            self._lineage,
+            self.copies,
+            self.outages,
         )
         self._request = RegisterRequest(
             format=SESSION_FORMAT,
@@ -137,6 +156,22 @@ class Agent:
         tasks = list_held_tasks(core.tasks, core.orphans, self.copies.list_last_writers())
         return replace(request, position=core.position, tasks=tasks)
 
+    def _report_outages(self, outages: tuple[NodeOutage, ...]) -> None:
+        self._request = replace(self._request, outages=outages)
+        self._session.send(OutagesChanged(OutageReport(outages=outages)))
+
+    def _check_progress(self) -> None:
+        """Expire old check results, and find the changes that the agent is failing to report."""
+        if (core := self.view.core) is None:
+            return
+        tasks, now = core.tasks, self._env.now()
+        if any(machine.has_expired_checks(now) for machine in tasks):
+            with contextlib.suppress(InboxFull):
+                self._inbox.send(ChecksExpired())
+        waiting_at = self.view.messages if len(self._inbox) else None
+        reason, task_ids = self._stalls.check(core.list_unsaved(), tasks, waiting_at)
+        self.outages.record(AGENT, reason, PERIOD_S, task_ids)
+
     def _create_handlers(self) -> OperationHandlers:
         runtime = self._runtime
         return OperationHandlers(
@@ -169,6 +204,7 @@ class Agent:
         """Start the actors. Must be called on the event loop."""
         self.supervisor.start()
         self.copies.start()
+        self.outages.start(self._check_progress)
 
     async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` once the node's identity is confirmed.
@@ -212,4 +248,5 @@ class Agent:
     async def stop(self) -> None:
         """Stop the actors. Running tasks are not affected."""
         self.copies.stop()
+        self.outages.stop()
         await self.supervisor.stop()

@@ -19,7 +19,9 @@ from typing import Any
 from skep.domain.messages.session import Assignment
 from skep.domain.tasktext import error_text, quote
 from skep.errors import Rejected, Retryable
+from skep.explain.outages import describe_outage
 from skep.runtime.env import Env
+from skep.worker.agent.outages import OutageMonitor
 from skep.worker.copies.tracker import CopyBlocked, CopyTracker
 from skep.worker.core.calls import CHECK_CALLS, TERMINATING_CALLS
 from skep.worker.core.checks import CHECK_NAMES
@@ -47,6 +49,8 @@ from skep.worker.requests.exec import CheckVolumes
 log = logging.getLogger(__name__)
 
 _SUMMARIES = dict.fromkeys((Call.PREPARE, Call.START), "the task could not be started")
+# These calls wait for an unavailable engine, so that an outage does not use up their attempts.
+_STARTING_CALLS = frozenset({Call.PREPARE, Call.PRE_START, Call.START, Call.POST_START})
 
 Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
 
@@ -67,6 +71,7 @@ class EngineCalls:
     copies: CopyTracker
     time: AgentTime
     check_volumes: CheckVolumes | None = None
+    outages: OutageMonitor | None = None
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
     _probing: dict[Call, asyncio.Task[None]] = field(default_factory=dict)
@@ -110,7 +115,7 @@ class EngineCalls:
         self.time.meter_output(effect.assignment.principal)
         event: TaskEvent
         try:
-            event = _as_event(effect, await self._call(effect))
+            event = self._find_outage(effect) or _as_event(effect, await self._call(effect))
         except CopyBlocked as error:
             event = CallBlocked(task_id, call, str(error)[:ERROR_LIMIT])
         except (Rejected, Retryable, OSError) as error:
@@ -125,8 +130,21 @@ class EngineCalls:
             message = f"internal error: {name}: " + quote(error_text(error))
             # A bug in running a check is not a failure of the task.
             event = CallFailed(task_id, call, message[:ERROR_LIMIT], call in CHECK_CALLS)
+        if call is Call.WAIT and self.outages is not None:
+            # The scheduler must learn of an outage before it places the task's replacement.
+            self.outages.ping_soon(effect.assignment.spec.task.engine)
         await self.env.turn()
         await self.report(event)
+
+    def _find_outage(self, effect: StartCall) -> CallBlocked | None:
+        """Return the event that postpones a call while its engine is unavailable, if it applies."""
+        if self.outages is None or effect.call not in _STARTING_CALLS:
+            return None
+        engine = effect.assignment.spec.task.engine
+        self.outages.ping_soon(engine)
+        if (outage := self.outages.find(engine)) is None:
+            return None
+        return CallBlocked(effect.assignment.task.id, effect.call, describe_outage(outage))
 
     async def _call(self, effect: StartCall) -> Prepared | Started | Exit | Healthy | str | None:
         call, assignment = effect.call, effect.assignment

@@ -23,6 +23,7 @@ from skep.worker.core.events import (
     AgentEvent,
     ChangeSaved,
     CheckLeader,
+    ChecksExpired,
     EventTime,
     LeaderChecked,
     LeaveSession,
@@ -121,7 +122,9 @@ class AgentCore:
             self._save(at)
         return self._take_effects()
 
-    def step(self, at: EventTime, event: AgentEvent) -> list[AgentEffect]:
+    def step(  # noqa: C901 - one case per event
+        self, at: EventTime, event: AgentEvent
+    ) -> list[AgentEffect]:
         """Handle one event."""
         match event:
             case SessionOpened(session_id, term, resets_term):
@@ -142,6 +145,9 @@ class AgentCore:
                 for task_id in counts.keys() & self._tasks.keys():
                     effects = self._tasks[task_id].record_oom_kills(at, counts[task_id])
                     self._collect_effects(at, task_id, effects)
+            case ChecksExpired():
+                for task_id, overdue in tuple(self._tasks.items()):
+                    self._collect_effects(at, task_id, overdue.expire_checks(at))
             case LeaderChecked(silent_s):
                 self._leader_checked(at, silent_s)
             case _:
@@ -171,6 +177,10 @@ class AgentCore:
     def session_id(self) -> SessionId | None:
         """The ID of the current session, or None."""
         return self._session.session_id if self._session else None
+
+    def list_unsaved(self) -> dict[TaskId, TaskStatus | None]:
+        """Return the last saved status, if any, of each task that has changed since."""
+        return self._reports.list_unsaved()
 
     def task(self, task_id: TaskId) -> TaskMachine | None:
         """Return a task by ID, or None if it is unknown."""

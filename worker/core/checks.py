@@ -6,6 +6,9 @@
 - The leader check decides whether the task claims to lead its service. It runs from the start of
   the process until its exit, because leaders hand over while they stop.
 
+A result that cannot be refreshed expires, whatever the reason, and the task's health is then
+unknown. The last results remain in the status, because they are still the best guess.
+
 A restarted agent continues from the saved status, and repeats the readiness and leader checks
 immediately.
 """
@@ -39,8 +42,11 @@ from skep.worker.engine.protocol import Started
 # the output of a failing readiness check are therefore reported at increasing intervals.
 INITIAL_REPORT_DELAY_S = 2.0
 MAX_REPORT_DELAY_S = 300.0
-# A leader claim is withdrawn if the engine has been unable to run the check for this long.
-UNCONFIRMED_CLAIM_S = 10.0
+# A check's last result expires this long after its first error, or after its timeout if the engine
+# never responds. This is longer than a restart of dockerd.
+EXPIRY_S = 20.0
+# A check without a result is repeated at least this often.
+RETRY_S = 5.0
 CHECK_NAMES = {Call.PROBE: "health", Call.READY_PROBE: "readiness", Call.LEADER_PROBE: "leader"}
 
 
@@ -86,9 +92,10 @@ class TaskChecks:
         """Whether the health check has passed at least once, or the task has none."""
         self._ready: ConditionTracker | None = None
         self._leader: ConditionTracker | None = None
-        self._leader_checked_at = 0.0
         self._ready_output: Text | None = None
         self._errors: dict[Call, Text] = {}
+        self._expires_at: dict[Call, float] = {}
+        self._expired: set[Call] = set()
         self._reports = 0
         self._next_report_at = -math.inf
 
@@ -116,7 +123,7 @@ class TaskChecks:
         if check is None or not check.has_test:
             return False
         self._leader = ConditionTracker(check, now, is_passing=status.is_leader)
-        self._leader_checked_at = now
+        self._resume_expiry(Call.LEADER_PROBE, status)
         return True
 
     def start(
@@ -143,20 +150,46 @@ class TaskChecks:
             status = replace(status, has_image_check=run.health is None or not run.health.has_test)
         if ready is not None:
             self._ready = ConditionTracker(ready, since, is_passing=status.is_ready)
+        for call in (Call.PROBE, Call.READY_PROBE):
+            self._resume_expiry(call, status)
         for tracker in (self.health, self._ready):
             if tracker is not None and (period_s := wake_period_s(assignment)):
                 tracker.wakes_until = since + period_s
         bounds_ns = [check.start_bound_ns for check in (health, ready) if check and not is_running]
         return replace(status, start_bound_ns=max(bounds_ns, default=0))
 
+    def _resume_expiry(self, call: Call, status: TaskStatus) -> None:
+        if status.is_health_unknown and status.check_error and self.tracker(call) is not None:
+            self._expired.add(call)
+            self._errors[call] = status.check_error
+
+    def limit_delay_s(self, call: Call, delay_s: float) -> float:
+        """Return the delay until a check's next run, which is short while it has no result."""
+        return min(delay_s, RETRY_S) if call in self._errors else delay_s
+
+    def record_start(self, call: Call, check: HealthCheck, now: float) -> None:
+        """Record that a check has been requested."""
+        self._expires_at.setdefault(call, now + check.timeout_ns / SECOND_NS + EXPIRY_S)
+
+    def list_overdue(self, now: float) -> list[Call]:
+        """Return the checks for which `expire` is due."""
+        return [c for c, at in self._expires_at.items() if at <= now and c not in self._expired]
+
+    def expire(self, call: Call, status: TaskStatus) -> TaskStatus:
+        """Record that a check's last result is too old, and return the task's new status."""
+        self._expired.add(call)
+        self._errors.setdefault(call, f"{CHECK_NAMES[call]} check has not returned a result")
+        return self._with_errors(status)
+
     def record_result(
         self, call: Call, output: Text | None, status: TaskStatus, now: float
     ) -> TaskStatus:
         """Record a check's output on failure, or None on success, and return the new status."""
         self._errors.pop(call, None)
+        self._expires_at.pop(call, None)
+        self._expired.discard(call)
         status = self._with_errors(status)
         if call is Call.LEADER_PROBE and self._leader is not None:
-            self._leader_checked_at = now
             self._leader.record_result(output)
             return replace(status, is_leader=self._leader.is_passing and status.is_healthy)
         if call is Call.READY_PROBE and self._ready is not None:
@@ -176,16 +209,12 @@ class TaskChecks:
         # Only the first error is reported, because errors often contain varying IDs.
         error = f"{CHECK_NAMES[call]} check could not be started: " + summarize_output(reason)
         self._errors.setdefault(call, error)
-        status = self._with_errors(status)
-        is_unconfirmed = now - self._leader_checked_at >= UNCONFIRMED_CLAIM_S
-        if call is Call.LEADER_PROBE and self._leader is not None and is_unconfirmed:
-            self._leader.is_passing = False
-            return replace(status, is_leader=False)
-        return status
+        self._expires_at[call] = min(self._expires_at.get(call, math.inf), now + EXPIRY_S)
+        return self._with_errors(status)
 
     def _with_errors(self, status: TaskStatus) -> TaskStatus:
-        error = next(iter(self._errors.values()), "")
-        if error == status.check_error:
+        error, is_unknown = next(iter(self._errors.values()), ""), bool(self._expired)
+        if error == status.check_error and is_unknown == status.is_health_unknown:
             return status
         # A deploy shows the reason of a task that is starting.
         has_other_reason = status.reason not in (
@@ -195,7 +224,7 @@ class TaskChecks:
         if status.state is TaskState.STARTING and not has_other_reason:
             reason = TaskReason.CHECK_NOT_STARTED if error else TaskReason.IN_PROGRESS
             status = replace(status, reason=reason, message=error)
-        return replace(status, check_error=error)
+        return replace(status, check_error=error, is_health_unknown=is_unknown)
 
     def _record_health(
         self, health: HealthTracker, output: Text | None, status: TaskStatus, now: float

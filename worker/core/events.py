@@ -83,7 +83,7 @@ class CallFailed:
 
 @dataclass(frozen=True, slots=True)
 class CallBlocked:
-    """A call was not made, because the task's storage is not as expected. It is repeated later."""
+    """A call was not made, because of the task's storage or engine. It is repeated later."""
 
     task_id: TaskId
     call: Call
@@ -178,8 +178,14 @@ class LeaderChecked:
     silent_s: float
 
 
+@dataclass(frozen=True, slots=True)
+class ChecksExpired:
+    """Some checks have gone without a result for too long."""
+
+
 AgentEvent = (
     TaskEvent
+    | ChecksExpired
     | SessionOpened
     | SessionClosed
     | MessageReceived

@@ -53,6 +53,15 @@ class Reports:
         states = (self._entries[task_id].status.state for task_id in self._unsaved)
         return any(state not in TRANSIENT_STATES for state in states)
 
+    def list_unsaved(self) -> dict[TaskId, TaskStatus | None]:
+        """Return the last saved status, if any, of each task that has changed since."""
+        return {
+            task_id: entry.saved
+            for task_id, entry in self._entries.items()
+            if entry.saved is not entry.status
+            and entry.status.counter > (entry.saved.counter if entry.saved else 0)
+        }
+
     def add(self, task_id: TaskId, status: TaskStatus, *, is_saved: bool) -> None:
         """Add a task with its initial status.
 

@@ -30,6 +30,7 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.nodes import NodeDescription
+from skep.domain.rows.outages import OutageReport
 from skep.runtime.backoff import backoff_delay, next_delay
 from skep.runtime.env import Random
 from skep.worker.core.events import (
@@ -167,6 +168,13 @@ class CopiesReported:
     report: CopyReport
 
 
+@dataclass(frozen=True, slots=True)
+class OutagesChanged:
+    """The node's outages have changed."""
+
+    report: OutageReport
+
+
 SessionEvent = (
     AgentStarted
     | Connected
@@ -179,6 +187,7 @@ SessionEvent = (
     | DescriptionChanged
     | VolumeReported
     | CopiesReported
+    | OutagesChanged
     | SessionCommand
 )
 
@@ -367,6 +376,10 @@ class SessionCore:
                 return self._send_in_session(WorkerMessage(volume=deleted))
             case CopiesReported(report):
                 return self._send_in_session(WorkerMessage(copies=report))
+            case OutagesChanged(outages):
+                self._request = replace(self._request, outages=outages.outages)
+                has_registered = self.phase in (Phase.REGISTERING, Phase.IN_SESSION)
+                return [Send(WorkerMessage(outages=outages))] if has_registered else []
 
     def _send_in_session(self, message: WorkerMessage) -> list[SessionEffect]:
         return [Send(message)] if self.phase is Phase.IN_SESSION else []

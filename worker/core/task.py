@@ -259,6 +259,16 @@ class TaskMachine:
             self._set_status(changed)
         return self._flush(at)
 
+    def has_expired_checks(self, now: float) -> bool:
+        """Return whether `expire_checks` is due."""
+        return any(map(self._is_checking, self._checks.list_overdue(now)))
+
+    def expire_checks(self, at: EventTime) -> list[TaskEffect]:
+        """Mark the task's health as unknown if a check has gone without a result for too long."""
+        for call in filter(self._is_checking, self._checks.list_overdue(at.now)):
+            self._change_status(self._checks.expire(call, self.status))
+        return self._flush(at)
+
     def _abort(self, at: EventTime, reason: str) -> None:
         if self._stop is None:
             self._trace(at, f"cannot continue: {reason}")
@@ -474,7 +484,7 @@ class TaskMachine:
 
     def _schedule_check(self, at: EventTime, call: Call) -> None:
         if self._is_checking(call) and (tracker := self._checks.tracker(call)):
-            self._schedule(at, call, tracker.delay_s(at.now))
+            self._schedule(at, call, self._checks.limit_delay_s(call, tracker.delay_s(at.now)))
 
     def _check_not_started(self, at: EventTime, call: Call, reason: Text) -> None:
         if self._is_checking(call):
@@ -521,6 +531,8 @@ class TaskMachine:
             return
         if call is Call.PROBE and self._checks.health is not None:
             self._checks.health.record_start(at.now)
+        if tracker := self._checks.tracker(call):
+            self._checks.record_start(call, tracker.check, at.now)
         match call:
             case Call.START:
                 self._start(at)
@@ -558,7 +570,7 @@ class TaskMachine:
 
     def _finish(self, at: EventTime, final: FinalStatus) -> None:
         changes = {"reason": final.reason, "error": final.error, "exit_code": final.exit_code}
-        changes |= {"pid": None, "is_leader": False, "check_error": ""}
+        changes |= {"pid": None, "is_leader": False, "check_error": "", "is_health_unknown": False}
         self._transition(at, final.state, final.why, **changes, cause=final.cause)
         self._calls.finish()
 

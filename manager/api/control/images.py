@@ -154,6 +154,8 @@ class ImageResolver:
         candidates = [
             node
             for node in self._store.tables.all(Node)
-            if node.is_responsive and DOCKER in node.description.engines
+            if node.is_responsive
+            and DOCKER in node.description.engines
+            and not node.find_outage(DOCKER)
         ]
         return [node for node in candidates if node.control_address] or candidates

@@ -66,6 +66,7 @@ from skep.manager.orchestration.dispatcher.core.nodes import (
     record_managers,
     record_volume_deletion,
 )
+from skep.manager.orchestration.dispatcher.core.outages import record_outages
 from skep.manager.orchestration.dispatcher.datagrams import HeartbeatServer
 from skep.manager.orchestration.dispatcher.datapaths import PathHealth
 from skep.manager.orchestration.dispatcher.draining import DrainCoordinator
@@ -282,6 +283,7 @@ class Dispatcher(Actor[Tick]):
 
         def write(tx: Transaction) -> None:
             self._admission.admit(tx, request, checked)
+            record_outages(tx, node_id, request.outages)
             record_bootstrap_worker(tx, caller)
             is_in_history = self._store.contains(request.position)
             record_position(tx, request, self._term, is_in_history=is_in_history)
@@ -336,6 +338,9 @@ class Dispatcher(Actor[Tick]):
             ),
             drained=lambda task_ids: self._draining.drained(node_id, task_ids),
             copies_reported=partial(self._copies_reported, node_id, session_id),
+            outages_reported=lambda report: self._store.update(
+                partial(record_outages, node_id=node_id, reported=report.outages), term=self._term
+            ),
             position=lambda: self._store.position,
             semaphore=self._send_semaphore,
         )

@@ -56,7 +56,8 @@ class CopyTracker:
 
     def has_recorded(self, node: Node) -> bool:
         """Return whether the database reflects a report from each of a node's engines."""
-        is_complete = self._disks.get(node.id, {}).keys() >= set(node.description.engines)
+        engines = {name for name in node.description.engines if not node.find_outage(name)}
+        is_complete = self._disks.get(node.id, {}).keys() >= engines
         is_idle = not (self._due or self._is_writing)
         return is_complete and is_idle
 

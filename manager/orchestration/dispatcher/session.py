@@ -34,6 +34,7 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.objects import Task
+from skep.domain.rows.outages import OutageReport
 from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, Retryable
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
@@ -68,6 +69,8 @@ class SessionHooks:
     """Returns the drained tasks, excluding the tasks passed as an argument."""
     copies_reported: Callable[[CopyReport], None] = lambda report: None
     """Takes the worker's report of the copies on its disk."""
+    outages_reported: Callable[[OutageReport], Awaitable[None]] | None = None
+    """Commits the node's outages."""
     position: Callable[[], StatePosition] = StatePosition
     """Returns the position of the state from which assignments are computed."""
     semaphore: asyncio.Semaphore = field(
@@ -234,6 +237,8 @@ class Session:
                 self.send(LeaderMessage(stored=StatusesStored(number=message.statuses.number)))
             elif message.copies is not None:
                 self.hooks.copies_reported(message.copies)
+            elif message.outages is not None and self.hooks.outages_reported is not None:
+                await self.hooks.outages_reported(message.outages)
             elif message.volume is not None:
                 await self.hooks.volume_deleted(message.volume)
             elif message.image is not None and message.image.request_id in self._image_requests:

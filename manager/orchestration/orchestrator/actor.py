@@ -432,6 +432,7 @@ def _affects_placement(change: Change) -> bool:
         "state",
         "is_unresponsive",
         "is_mass_lost",
+        "outages",
         "availability",
         "labels",
         "description",

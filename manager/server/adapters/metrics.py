@@ -103,6 +103,7 @@ class ManagerCollector(Collector):
             nodes.add_metric([role, state_name], count)
         yield nodes
         yield _failed_paths(tuple(tables.all(Node)))
+        yield _outages(tuple(tables.all(Node)))
         yield from service_task_metrics(services, all_tasks)
         yield _last_runs(services)
         yield autoscaling_metric(services)
@@ -139,6 +140,18 @@ def _failed_paths(nodes: Iterable[Node]) -> Metric:
         for fault in node.current_path_faults:
             kinds = fault.transport.value, fault.state.value, fault.direction.value
             gauge.add_metric([node.name, *kinds], fault.peer_count)
+    return gauge
+
+
+def _outages(nodes: Iterable[Node]) -> Metric:
+    gauge = GaugeMetricFamily(
+        "skep_node_outage",
+        "1 for each unavailable component of a node.",
+        labels=["node", "component"],
+    )
+    for node in nodes:
+        for outage in node.current_outages:
+            gauge.add_metric([node.name, outage.component], 1)
     return gauge
 
 

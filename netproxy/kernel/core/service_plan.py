@@ -90,10 +90,10 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
             problems[port_error(service.name, port.published, "no ingress network yet")] = None
             continue
         is_host = port.mode is PortMode.HOST
+        eligible = [e for e in service.endpoints if not is_host or e.node_id == context.node_id]
         candidates = tuple(
             Candidate(task_id=e.task_id, address=address)
-            for e in select_backends(service.endpoints, ingress, context.avoided)
-            if not is_host or e.node_id == context.node_id
+            for e in select_backends(eligible, ingress, context.avoided)
             for address in _addresses((e,), ingress.network_id)
         )
         if candidates or not is_host:

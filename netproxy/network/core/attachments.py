@@ -14,7 +14,7 @@ from types import MappingProxyType
 
 from skep.domain.base import NetworkId, ServiceId, Struct, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import NetworkEntry, ServiceEndpoints
+from skep.domain.messages.endpoints import NetworkEntry, ServiceEndpoints, prefer_healthy
 from skep.errors import Retryable
 from skep.netproxy.core.addressing import MOVED_DNS_PORT, TASK_DNS
 from skep.netproxy.core.snapshot import has_external_access
@@ -248,7 +248,7 @@ def _resolvers(task: Attached, services: Mapping[ServiceId, ServiceEndpoints]) -
             for service in services.values()
             for vip in service.vips
             if vip.address == address and vip.network_id in task.network_ids
-            for endpoint in service.reachable
+            for endpoint in prefer_healthy(service.reachable)
             for attachment in endpoint.attachments
             if attachment.network_id == vip.network_id
         ]

@@ -11,11 +11,11 @@ tasks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from skep.domain.address import Address, parse_host
 from skep.domain.base import NodeId, ServiceId, replace
-from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints, prefer_healthy
 from skep.domain.messages.netproxy_errors import NetproxyError, port_error, service_error
 from skep.domain.rows.objects import Vip
 from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
@@ -120,9 +120,9 @@ class ListenerTable:
         self, service: ServiceEndpoints, problems: dict[NetproxyError, None]
     ) -> Iterator[Listener]:
         vips = [self._vip_address(vip) for vip in service.vips]
-        candidates = tuple(_candidates(service, problems))
-        local_ids = {item.task_id for item in service.endpoints if item.node_id == self._node_id}
-        local = tuple(item for item in candidates if item.task_id in local_ids)
+        candidates = tuple(_candidates(service, service.endpoints, problems))
+        on_node = [item for item in service.endpoints if item.node_id == self._node_id]
+        local = tuple(_candidates(service, on_node, problems))
         for port in service.ports:
             backends = candidates if port.mode is PortMode.INGRESS else local
             # The allocator may not have assigned a port yet.
@@ -145,9 +145,9 @@ class ListenerTable:
 
 
 def _candidates(
-    service: ServiceEndpoints, problems: dict[NetproxyError, None]
+    service: ServiceEndpoints, endpoints: Sequence[Endpoint], problems: dict[NetproxyError, None]
 ) -> Iterator[Candidate]:
-    for endpoint in sorted(service.endpoints, key=lambda e: e.task_id):
+    for endpoint in sorted(prefer_healthy(endpoints), key=lambda e: e.task_id):
         try:
             address = parse_host(endpoint.address)
         except Rejected as error:

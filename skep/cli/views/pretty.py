@@ -27,7 +27,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
     UpdatePolicy,
 )
-from skep.explain import canary, datapaths, jobs, state
+from skep.explain import canary, datapaths, jobs, outages, state
 from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
 from skep.explain.interruptions import describe_policy
@@ -168,6 +168,7 @@ def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
     yield 0, "Ingress address", node.ingress_address or None
     for text in datapaths.describe_node(node):
         yield 0, "Data path", f"{datapaths.summarize_node(node)}: {text}"
+    yield 0, "Outages", "; ".join(outages.describe_node(node)) or None
     yield 0, "Disk", description.disk_alert or None
     yield from label_lines("Notes", description.attributes)
 

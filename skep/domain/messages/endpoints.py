@@ -6,6 +6,8 @@ carries `from_version`. A netproxy at any other version requests the complete st
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from skep.domain.base import (
     ClusterId,
     NetworkId,
@@ -63,6 +65,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """
     is_dormant: bool = False
     """Whether the task is on a lost node or is not allowed to start yet."""
+    is_health_unknown: bool = False
+    """Whether the task's health can no longer be confirmed. Load balancers prefer other tasks."""
 
 
 class NetworkAttachment(Struct, frozen=True, kw_only=True):
@@ -91,7 +95,7 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     name: str
     ports: tuple[Port, ...] = ()
     endpoints: tuple[Endpoint, ...] = ()
-    """The healthy tasks, sorted by task ID."""
+    """The tasks that are healthy, or were when that was last known, sorted by task ID."""
     endpoint_mode: EndpointMode = EndpointMode.VIP
     exposed: tuple[ExposedPort, ...] = ()
     networks: tuple[NetworkAttachment, ...] = ()
@@ -356,11 +360,18 @@ def is_serving(task: Task) -> bool:
     """Return whether the task may receive new connections."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.status.is_available
+        and task.status.may_be_available
         and task.node_id is not None
         and task.lost_at_ns is None
         and task.origin is None
     )
+
+
+def prefer_healthy(endpoints: Sequence[Endpoint]) -> Sequence[Endpoint]:
+    """Return the endpoints that are known to be healthy, or all of them if there are none."""
+    if not any(endpoint.is_health_unknown for endpoint in endpoints):
+        return endpoints
+    return [endpoint for endpoint in endpoints if not endpoint.is_health_unknown] or endpoints
 
 
 def is_placed(task: Task) -> bool:

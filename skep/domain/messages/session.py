@@ -28,6 +28,7 @@ from skep.domain.principal import Principal
 from skep.domain.rows.copies import CopyReport, ExpectedCopy
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
+from skep.domain.rows.outages import NodeOutage, OutageReport
 from skep.domain.rows.pool import StorageDirective
 from skep.domain.rows.positions import HeldTask, StatePosition
 from skep.domain.rows.stacks import HostPath
@@ -86,6 +87,8 @@ class RegisterRequest(Struct, frozen=True, kw_only=True):
     """The state from which the worker's latest assignments were computed."""
     tasks: tuple[HeldTask, ...] = ()
     """The worker's tasks, which matter only if it is ahead of the leader."""
+    outages: tuple[NodeOutage, ...] = ()
+    """The node's current outages. Later changes are sent within the session."""
 
 
 class Heartbeat(Struct, frozen=True, kw_only=True):
@@ -150,6 +153,7 @@ class WorkerMessage(Struct, frozen=True, kw_only=True):
     paths: PathResponse | None = None
     metrics: MetricsResponse | None = None
     copies: CopyReport | None = None
+    outages: OutageReport | None = None
 
 
 class RegisterResponse(Struct, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.datapaths import PathFault
 from skep.domain.rows.objects import Object
+from skep.domain.rows.outages import NodeOutage, OutageStage
 from skep.domain.rows.positions import NewerState, StatePosition
 from skep.domain.spec.service import PROCESS
 from skep.domain.tasktext import Text
@@ -303,7 +304,9 @@ class Node(Object, frozen=True, kw_only=True):
     """The failed data paths that are attributed to the node. See `current_path_faults`."""
     reboot: NodeReboot | None = None
     unresponsive_until_ns: int = 0
-    """When the node last stopped being unresponsive, by returning or by being marked down."""
+    """When the node last stopped being unresponsive, by returning or by being marked down, or when
+    a confirmed outage last changed.
+    """
     newer_state: NewerState | None = None
     """Set while the node is ahead of the managers."""
     discarded_position: StatePosition | None = None
@@ -314,6 +317,8 @@ class Node(Object, frozen=True, kw_only=True):
     """Whether the node was lost together with most other nodes; see `skep.domain.mass_loss`. It is
     cleared when pacing ends, or shortly after the node returns.
     """
+    outages: tuple[NodeOutage, ...] = ()
+    """The components that the node last reported as unavailable. See `current_outages`."""
 
     @property
     def paces_replacements(self) -> bool:
@@ -348,6 +353,17 @@ class Node(Object, frozen=True, kw_only=True):
     def current_path_faults(self) -> tuple[PathFault, ...]:
         """The node's path faults, unless it has stopped responding and they may be outdated."""
         return self.path_faults if self.path_faults and self.is_responsive else ()
+
+    @property
+    def current_outages(self) -> tuple[NodeOutage, ...]:
+        """The outages that are more than brief, unless the node has stopped responding."""
+        if not (self.outages and self.is_responsive):
+            return ()
+        return tuple(outage for outage in self.outages if outage.stage is not OutageStage.BRIEF)
+
+    def find_outage(self, component: str) -> NodeOutage | None:
+        """Return a component's entry in `current_outages`, or None."""
+        return next((item for item in self.current_outages if item.component == component), None)
 
     @property
     def is_isolated(self) -> bool:

@@ -418,7 +418,11 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     awaits_readiness: bool = False
     """Whether the task has been healthy, but is STARTING because its readiness check is failing."""
     check_error: Text = ""
-    """Why one of the task's checks could not be started. The check's last result still applies."""
+    """Why one of the task's checks has no current result. See `is_health_unknown`."""
+    is_health_unknown: bool = False
+    """Whether the last result of a check has expired, or the node cannot report the task's status.
+    `is_healthy`, `is_ready` and `is_leader` then hold the last known values.
+    """
 
     @property
     def is_unready(self) -> bool:
@@ -436,7 +440,15 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def is_available(self) -> bool:
-        """Whether the task is running, healthy and ready."""
+        """Whether the task is known to be running, healthy and ready."""
+        return self.may_be_available and not self.is_health_unknown
+
+    @property
+    def may_be_available(self) -> bool:
+        """Whether the task was running, healthy and ready when that was last known.
+
+        Rules that protect a task use this. Rules that rely on a task use `is_available`.
+        """
         return self.state is TaskState.RUNNING and self.is_healthy and self.is_ready
 
 

@@ -105,6 +105,10 @@ class ProblemCode(enum.Enum):
     """An operation keeps the service's slots stopped."""
     DATA = "data"
     """A node has reported a copy of the service's storage as missing, replaced or diverged."""
+    DEGRADED = "degraded"
+    """Running tasks can no longer be confirmed to serve, so the service is not converged."""
+    ENGINE_UNAVAILABLE = "engine_unavailable"
+    """The tasks' engine is unavailable on their node. Those that are running still serve."""
 
 
 class Cause(Struct, frozen=True, kw_only=True):

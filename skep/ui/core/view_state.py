@@ -269,7 +269,7 @@ class ViewState:
         elif (
             isinstance(row, Node)
             and isinstance(current, Node)
-            and row.current_path_faults != current.current_path_faults
+            and _list_conditions(row) != _list_conditions(current)
         ):
             self._stale.update(self._views)
 
@@ -372,3 +372,8 @@ class ViewState:
 
 def _is_converging(view: ServiceView) -> bool:
     return not view.is_converged and view.phase is not Phase.GAVE_UP
+
+
+def _list_conditions(node: Node) -> tuple[object, ...]:
+    """Return the parts of a node's row that can change a service's status without its tasks."""
+    return node.current_path_faults, node.current_outages, node.is_unresponsive

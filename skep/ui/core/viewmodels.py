@@ -16,8 +16,9 @@ from skep.domain.rows.objects import Config, Network, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState
 from skep.domain.spec.service import PortMode
-from skep.explain import datapaths, state
+from skep.explain import datapaths, outages, state
 from skep.explain.changes import AnyRow, Change
+from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_status
 from skep.explain.stacks import status_line
 
@@ -73,6 +74,9 @@ class NodeModel(ViewModel, frozen=True, kw_only=True, tag="node"):
     labels: dict[str, str] = {}
     manager: ManagerModel | None = None
     duplicates: tuple[str, ...] = ()
+    outage: str = ""
+    """A few words for the node's unavailable components."""
+    outage_details: tuple[str, ...] = ()
     disk_alert: str = ""
     """Describes the disks that are full or nearly full."""
     is_disk_full: bool = False
@@ -87,8 +91,8 @@ class TaskModel(ViewModel, frozen=True, kw_only=True, tag="task"):
     service: str
     look: str
     """Display state, which selects the shape of the task's cell: running, unhealthy, unready,
-    starting, waiting (unassigned, or not yet allowed to start), stopping, lost (its node is down),
-    failed, or done.
+    unknown (its health), starting, waiting (unassigned, or not yet allowed to start), stopping,
+    lost (its node is down), failed, or done.
     """
     node: str = ""
     revision: int = 0
@@ -231,6 +235,8 @@ def display_state(task: Task) -> str:
         return "lost"
     if not task.is_wanted:
         return "stopping"
+    if describe_unknown(task.status):
+        return "unknown"
     if task.status.is_unready:
         return "unready"
     if state in STARTING and not task.status.is_up:
@@ -244,6 +250,7 @@ def build_task(task: Task) -> TaskModel:
     status_ns = (
         task.finished_at_ns or task.healthy_at_ns or task.status.since_ns or task.created_at_ns
     )
+    error = describe_status(task.status) if task.status.is_unready else task.status.error
     return TaskModel(
         id=task.id,
         name=task.name,
@@ -252,7 +259,7 @@ def build_task(task: Task) -> TaskModel:
         node=task.node_id or "",
         revision=task.revision,
         since=to_seconds(status_ns),
-        error=str(describe_status(task.status) if task.status.is_unready else task.status.error),
+        error=str(describe_unknown(task.status) or error),
         is_at_work=task.is_active_job_task,
     )
 
@@ -283,6 +290,8 @@ def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
         ),
         path_problems=datapaths.describe_node(node),
         is_isolated=node.is_isolated,
+        outage=outages.summarize_node(node),
+        outage_details=outages.describe_node(node),
         disk_alert=description.disk_alert,
         is_disk_full=bool(description.disk_problem) or description.is_engine_disk_full,
     )

@@ -13,6 +13,7 @@ export const STATE_LABELS = {
   running: "running",
   unhealthy: "unhealthy",
   unready: "not ready",
+  unknown: "health unknown",
   starting: "starting",
   waiting: "waiting",
   stopping: "stopping",
@@ -142,6 +143,9 @@ export function cell(ctx, [x, y], radius, look, color) {
     ctx.fill();
   } else if (look === "unready") {
     ctx.fillRect(x - radius * 0.4, y - line * 0.7, radius * 0.8, line * 1.4);
+  } else if (look === "unknown") {
+    hexagon(ctx, [x, y], radius * 0.42);
+    ctx.stroke();
   } else if (look === "stopping") {
     ctx.save();
     ctx.beginPath();

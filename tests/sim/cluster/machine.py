@@ -26,7 +26,7 @@ from skep.domain.rows.nodes import (
     NodeRole,
     RemovedVolume,
 )
-from skep.domain.spec.service import PROCESS
+from skep.domain.spec.service import DOCKER, PROCESS
 from skep.netproxy.adapters.sleep import start_monitor
 from skep.netproxy.adapters.workercalls import RouterPorts, add_router_ports_handler
 from skep.netproxy.core.snapshot import ClusterSnapshot
@@ -252,6 +252,7 @@ class Worker:
                     name: SimCopyStore(self.volumes, name, self.engines, engine.reach)
                     for name, engine in engines.items()
                 },
+                pings={DOCKER: engines[DOCKER].reach} if DOCKER in engines else {},
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
             first_of(died),

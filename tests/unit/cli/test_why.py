@@ -12,6 +12,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskStatus
+from skep.domain.rows.outages import NodeOutage, OutageStage
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
@@ -896,9 +897,9 @@ def test_task_that_survived_oom_kills(kills: int, limits: Resources, expected: s
 
 
 def test_node_with_an_unresponsive_engine() -> None:
-    reason = "cannot start containers on this node: the Docker engine does not answer"
-    hung = replace(W1.description, engines=(), attributes=((SPEC.task.engine, reason),))
-    nodes = (replace(W1, description=hung), W2)
+    reason = "the process engine is unavailable (it hangs)"
+    outage = NodeOutage(component=SPEC.task.engine, stage=OutageStage.CONFIRMED, reason="it hangs")
+    nodes = (replace(W1, outages=(outage,)), W2)
     stopping = task(desired_state=DesiredState.SHUTDOWN)
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)

@@ -16,7 +16,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.slots import is_running, slots_of
+from skep.manager.orchestration.orchestrator.core.slots import may_serve, slots_of
 from skep.manager.orchestration.services.revisions import ignore_budget
 from skep.manager.workloads.resources.core.find import find
 
@@ -88,7 +88,7 @@ def _override_stack(tx: Transaction, stack: Stack, names: tuple[str, ...]) -> bo
 def _override_successors(tx: Transaction, tasks: Iterable[Task]) -> bool:
     """Mark the tasks that are waiting to replace a running task. Return whether there are any."""
     slots = slots_of(tasks, 0).values()
-    successors = [slot.current for slot in slots if any(map(is_running, slot.predecessors))]
+    successors = [slot.current for slot in slots if any(map(may_serve, slot.predecessors))]
     for task in successors:
         if not task.ignores_budget:
             tx.update(replace(task, ignores_budget=True))

@@ -9,6 +9,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.canary import find_healthy_at_ns, split_tracks
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.services import canary
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
@@ -27,7 +28,8 @@ def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:
     _, track = split_tracks(read_snapshot(tx, service, tx.now_ns), status)
     # A blue-green release takes all traffic at once, so it needs all of its tasks.
     is_ready = find_healthy_at_ns(track) is not None or (
-        not service.spec.canary.is_blue_green and any(s.is_serving for s in track.slots.values())
+        not service.spec.canary.is_blue_green
+        and any(is_running(s.representative) for s in track.slots.values())
     )
     if not is_ready or (status.phase is CanaryPhase.STARTING and not status.share):
         raise failed_precondition(

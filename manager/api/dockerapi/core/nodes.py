@@ -20,6 +20,7 @@ from skep.domain.rows.nodes import (
     NodeRole,
     NodeState,
 )
+from skep.explain import outages
 from skep.identity.certificates import issuer_of
 from skep.listing.docker import metadata
 from skep.manager.api.dockerapi.core.facts import Facts
@@ -42,8 +43,8 @@ def node_object(view: View, node: Node, facts: Facts) -> dict[str, Any]:
         "Description": _description(view, node, facts.release),
         "Status": {"State": _state(node, facts).value, "Addr": node.description.address},
     }
-    if node.message:
-        result["Status"]["Message"] = node.message
+    if message := node.message or "; ".join(outages.describe_node(node)):
+        result["Status"]["Message"] = message
     if node.control_address:
         is_unreachable = node.id in facts.unreachable
         result["ManagerStatus"] = {

@@ -11,6 +11,7 @@ from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.service import PROCESS
 from skep.domain.tasktext import reveal
+from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_status
 from skep.listing.docker import metadata, port_objects, timestamp
 from skep.manager.api.dockerapi.core.networks import (
@@ -70,12 +71,13 @@ def task_state(task: Task) -> str:
     """Return Docker's name for a task's state.
 
     A running task that is not healthy is reported as starting, because proxies send traffic to
-    every running task. A task on a lost node is reported as orphaned until the node returns.
+    every running task. One of unknown health stays running, so that it is not cut off. A task
+    on a lost node is reported as orphaned until the node returns.
     """
     state = task.status.state
     if task.lost_at_ns is not None and not task.is_terminal:
         return TaskState.ORPHANED.value
-    if state is TaskState.RUNNING and not task.status.is_available:
+    if state is TaskState.RUNNING and not task.status.may_be_available:
         return TaskState.STARTING.value
     return state.value
 
@@ -130,6 +132,8 @@ def _status(view: View, task: Task) -> dict[str, Any]:
     }
     if status.error:
         result["Err"] = reveal(status.error)
+    elif reason := describe_unknown(status):
+        result["Err"] = reveal("health unknown: " + reason)
     if task.node_id is not None and order(status.state) >= _STARTED:
         result["ContainerStatus"] = {
             "ContainerID": container_id(task),

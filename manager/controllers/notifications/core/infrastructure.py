@@ -8,7 +8,8 @@ from functools import partial
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Service, Task
-from skep.explain import datapaths
+from skep.domain.rows.outages import OutageStage
+from skep.explain import datapaths, outages
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import describe_ahead, describe_unknown
 from skep.explain.text import join_names
@@ -50,6 +51,7 @@ def observe_nodes(view: View, unreachable: Collection[str], now_ns: int) -> Iter
         yield _check_node(view, node, unreachable, now_ns)
         yield _check_disk(node)
         yield _check_paths(node)
+        yield _check_outages(node)
         # The state of a node that runs tasks reflects only its agent.
         if node.control_address and node.runs_tasks:
             yield _check_manager(view, node, unreachable)
@@ -138,6 +140,19 @@ def _check_paths(node: Node) -> Condition:
     problem = "is isolated from other nodes" if node.is_isolated else "has failed data paths"
     details = [*datapaths.describe_node(node), "Details: skep network doctor"]
     return Condition(key, State.FAILING, f"Node {node.name} {problem}", details.copy, PATHS_DELAY_S)
+
+
+def _check_outages(node: Node) -> Condition:
+    key = f"outage/{node.id}"
+    if node.is_responsive and not node.outages:
+        return Condition(key, State.HEALTHY, f"All components of node {node.name} work again")
+    lasting = [item for item in node.current_outages if item.stage is OutageStage.LASTING]
+    if not lasting:
+        return Condition(key, State.UNKNOWN)
+    title = f"Node {node.name}: {outages.summarize_node(node)}"
+    details = [*outages.describe_node(node), f"Its tasks: skep node ps {node.name}"]
+    stage = ",".join(item.component for item in lasting)
+    return Condition(key, State.FAILING, title, details.copy, 0.0, stage)
 
 
 def _check_disk(node: Node) -> Condition:

@@ -17,10 +17,12 @@ from skep.domain.stackstatus import has_failed
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.orchestrator.core.slots import is_running, slots_of
+from skep.manager.orchestration.orchestrator.core.slots import is_running, may_serve, slots_of
 
 # Longer than a restart, and than the detection of a lost node that would explain the failure.
 FAILURE_DELAY_S = 30.0
+# Longer than an engine's outage takes to be reported and to have its tasks replaced.
+UNKNOWN_DELAY_S = 60.0
 # A rollout usually handles its own failures, which are then reported as a failed release.
 ROLLOUT_DELAY_S = 120.0
 # For tasks that are starting without errors, which may include pulling an image.
@@ -130,6 +132,9 @@ class Workloads:
                 return Condition(key, State.FAILING, title, self._describe(service))
         if self._is_failure_expected(service, stack):
             return Condition(key, State.SUPPRESSED)
+        if not is_looping and any(map(may_serve, tasks)):
+            title = f"The health of service {service.name} is unknown"
+            return Condition(key, State.FAILING, title, self._describe(service), UNKNOWN_DELAY_S)
         slots = slots_of(tasks, service.task_revision).values()
         if slots and all(_has_completed(service, slot.current) for slot in slots):
             return Condition(key, State.HEALTHY, f"Service {service.name} has completed")

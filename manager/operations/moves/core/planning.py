@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLoca
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
 from skep.explain.copies import advise_unknown, describe_unknown
+from skep.explain.outages import describe_outage
 from skep.explain.retained import advise_deletion
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import list_states
@@ -144,6 +145,8 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
     engine, name = dict(move.volumes)[volume.name], volume.name
     if engine not in target.description.engines:
         return f"node {target.name} does not have the {engine} engine"
+    if outage := target.find_outage(engine):
+        return describe_outage(outage, target.name)
     if any(node.id == move.source_id for node in nodes_sharing_engine(view, target.id, engine)):
         return f"node {target.name} shares its Docker engine, and thus its volumes, with the source"
     if locations := locations_on(volume, target.id):

@@ -18,6 +18,7 @@ from skep.domain.rows.operations import (
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.service import Resources
 from skep.domain.volumes import can_use
+from skep.explain.outages import describe_outage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for, is_limited
 from skep.manager.database.store.core.tables import View
@@ -158,6 +159,8 @@ def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> str:
     needs_job = part.backup_id or part.is_emptied
     if needs_job and (reason := why_cannot_back_up(node, needs_restic=bool(part.backup_id))):
         return reason
+    if not volume.is_bind and (outage := node.find_outage(part.engine)):
+        return describe_outage(outage)
     has_engine = not part.engine or part.engine in node.description.engines
     if not volume.is_bind and not (
         has_engine and can_use(node.description.attributes, volume.driver)

@@ -15,6 +15,7 @@ from skep.domain.messages.session import (
     RetainedImage,
     VolumeDeleted,
 )
+from skep.domain.options.constraints import ENGINE_LABELS
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.images import PORT_ATTRIBUTE, Image
 from skep.domain.rows.nodes import (
@@ -253,7 +254,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         _with_state(node, NodeState.READY, False, tx.now_ns),
         name=name,
         description=without_foreign_key(
-            tx, node, _merge_description(node.description, description)
+            tx, node, _merge_description(node.description, _with_engine(node, description))
         ),
         message="",
         runs_tasks=True,
@@ -266,6 +267,23 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         tx.create(changed)
     elif changed != existing:
         tx.update(changed)
+
+
+def _with_engine(node: Node, new: NodeDescription) -> NodeDescription:
+    """Retain what is known about an engine that has not responded since the agent started.
+
+    Its containers may still be running, and must keep satisfying their placement constraints.
+    """
+    old, is_silent = node.description, lookup(new.attributes, DOCKER) is not None
+    if DOCKER in new.engines or DOCKER not in old.engines or not is_silent:
+        return new
+    known = {
+        name: value
+        for name, value in old.attributes
+        if name == DOCKER or name.startswith((f"{DOCKER}.", ENGINE_LABELS))
+    }
+    attributes = pairs(dict(new.attributes) | known)
+    return sanitize_description(replace(new, engines=(*new.engines, DOCKER), attributes=attributes))
 
 
 def _merge_description(old: NodeDescription, new: NodeDescription) -> NodeDescription:

@@ -35,6 +35,8 @@ _MANAGER_CODES = (
     ProblemCode.PROCESSES_KILLED,
     ProblemCode.HELD,
     ProblemCode.DATA,
+    ProblemCode.DEGRADED,
+    ProblemCode.ENGINE_UNAVAILABLE,
 )
 _TEXT = re.compile(f".{{0,{TEXT_LIMIT}}}")
 _FACTS = {
@@ -66,6 +68,8 @@ def store_reports(
             error=report.status.error[:TEXT_LIMIT],
             written_file=report.status.written_file[:TEXT_LIMIT],
             check_error=report.status.check_error[:TEXT_LIMIT],
+            # Without an error, the worker repeats the managers' verdict (see `outages`).
+            is_health_unknown=report.status.is_health_unknown and bool(report.status.check_error),
             container_id=container_id,
             start_bound_ns=min(max(report.status.start_bound_ns, 0), START_BOUND_LIMIT_NS),
             cause=_valid_cause(report.status.cause),

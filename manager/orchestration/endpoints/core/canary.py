@@ -35,6 +35,10 @@ def divide_traffic(service: Service, tasks: Sequence[Task], *, is_routed: bool) 
     new = [task for task in tasks if task.revision == canary.revision]
     old = [task for task in tasks if task.revision != canary.revision and task.id not in withheld]
     serving_new, serving_old = list(filter(is_serving, new)), list(filter(is_serving, old))
+    if canary.share and any(task.status.is_available for task in (*serving_new, *serving_old)):
+        # Tasks of unknown health must not attract a share of the traffic to their revision.
+        serving_new = [task for task in serving_new if task.status.is_available]
+        serving_old = [task for task in serving_old if task.status.is_available]
     share = _effective_share(canary, len(serving_new), len(serving_old))
     if share == 0:
         withheld.update(task.id for task in new)
@@ -47,7 +51,7 @@ def divide_traffic(service: Service, tasks: Sequence[Task], *, is_routed: bool) 
     split = TrafficSplit(
         revision=canary.revision,
         stable_revision=canary.stable_revision,
-        task_ids=tuple(task.id for task in serving_new),
+        task_ids=tuple(task.id for task in new if is_serving(task)),
         buckets=canary.bucket_order[: share // BUCKET_SHARE],
     )
     return Traffic(withheld, split)

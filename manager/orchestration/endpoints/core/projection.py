@@ -128,6 +128,7 @@ def _endpoint(task: Task, hostname: str = "") -> Endpoint:
         attachments=task.attachments,
         name=task.name,
         hostname=hostname,
+        is_health_unknown=task.status.is_health_unknown,
     )
 
 

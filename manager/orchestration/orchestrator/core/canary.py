@@ -227,7 +227,7 @@ def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task,
     for task in (slot.current for slot in slots if not slot.is_serving):
         is_excused = (is_serving and task.node_id is None) or is_done(snapshot, task)
         is_replaced = snapshot.loss_reason(task) or (task.is_wanted and task.is_terminal)
-        if is_excused or is_replaced or snapshot.is_on_unresponsive_node(task):
+        if is_excused or is_replaced or snapshot.is_delayed_by_node(task):
             continue
         since_ns = max(
             task.created_at_ns if task.is_wanted else task.updated_at_ns,

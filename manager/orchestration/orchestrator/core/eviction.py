@@ -13,7 +13,7 @@ from skep.manager.orchestration.orchestrator.core.pacing import defer_replacemen
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import is_held_back
 from skep.manager.orchestration.orchestrator.core.restart import steady_after_ns
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, is_running
+from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, may_serve
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 
@@ -109,7 +109,7 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
     """
     old = slot.current
     # An unready task is not stopped for a constraint that no other node may satisfy.
-    is_worth_keeping = is_running(old) or (is_live(old) and not snapshot.is_draining(old))
+    is_worth_keeping = may_serve(old) or (is_live(old) and not snapshot.is_draining(old))
     if not is_worth_keeping or snapshot.is_held_on_drained_node(old):
         replace_immediately(snapshot, slot, reason, plan)
         return 0
@@ -155,7 +155,7 @@ def cancel_move(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     resources that the old task holds.
     """
     current = slot.current
-    if is_running(current):
+    if may_serve(current):
         return False
     for old in slot.predecessors:
         is_fit = snapshot.loss_reason(old) is None and snapshot.eviction_reason(old) is None

@@ -72,7 +72,7 @@ def find_unreachable(snapshot: Snapshot, outdated: Sequence[Slot]) -> frozenset[
 
     def may_be_serving(task: Task) -> bool:
         is_lost = task.node_id in snapshot.nodes and snapshot.loss_reason(task) is not None
-        if not (is_lost and task.is_wanted and task.status.is_available):
+        if not (is_lost and task.is_wanted and task.status.may_be_available):
             return False
         return snapshot.forbids_overlap(task) and snapshot.is_pinned(task)
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.service import RunSpec, TaskSpec
 from skep.domain.tasktext import Text
+from skep.explain.outages import describe_outage
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.services.runs import NODE_RETURN_LIMIT_NS
@@ -62,6 +63,10 @@ def _find_failure(snapshot: Snapshot, task: Task, plan: Plan) -> Text:
             return _loss_failure(snapshot, task)
         return ""
     assert node is not None, task.id
+    outage = snapshot.find_engine_outage(task)
+    is_stuck = outage is not None and order(task.status.state) < order(TaskState.STARTING)
+    if outage and is_stuck and _has_passed(snapshot, task.created_at_ns + PLACEMENT_LIMIT_NS, plan):
+        return describe_outage(outage, node.name)
     # Like a job, a run may finish on a drained node until the drain deadline.
     if snapshot.is_draining(task) and _has_passed(snapshot, node.jobs_end_at_ns or 0, plan):
         return f"node {node.name} was drained"

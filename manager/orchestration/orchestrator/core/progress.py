@@ -24,6 +24,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     is_given_up,
     is_live,
     is_running,
+    may_serve,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
@@ -86,7 +87,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     if current.revision != target:
         live = (task for task in slot.predecessors if task.is_wanted and not task.is_terminal)
         # A canary task can be older than its slot's stable task without ever having served.
-        live = (task for task in live if snapshot.service.canary is None or is_running(task))
+        live = (task for task in live if snapshot.service.canary is None or may_serve(task))
         if any(task.revision == target for task in live):
             return SlotUpdate(slot, Phase.REVERTIBLE)
         # Leave a failed slot unchanged, since an old task may still be serving there.
@@ -224,10 +225,8 @@ def _may_take_over(snapshot: Snapshot, slot: Slot) -> bool:
     That is the case if the task is ready, or if no predecessor is serving.
     """
     current = slot.current
-    is_ready = (
-        current.status.state is TaskState.READY
-        and snapshot.loss_reason(current) is None
-        and (current.start_at_ns is None or current.start_at_ns <= snapshot.now_ns)
+    is_ready = snapshot.can_start(current) and (
+        current.start_at_ns is None or current.start_at_ns <= snapshot.now_ns
     )
     return is_held_back(snapshot, slot) and (is_ready or not slot.is_serving)
 
@@ -278,7 +277,8 @@ def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
     for a pinned slot if its node is lost, or is full while other nodes have capacity.
     """
     current, revision = slot.current, slot.current.revision
-    if current.pinned_node_id is not None and snapshot.loss_reason(current) is not None:
+    is_cut_off = snapshot.loss_reason(current) or snapshot.find_engine_outage(current)
+    if current.pinned_node_id is not None and is_cut_off:
         return True
     if _may_be_placed(current):
         return False
@@ -423,6 +423,8 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
         )
         unready_at_ns = 0 if current.status.is_ready else current.ready_changed_at_ns
         since_ns = max(since_ns, failed_at_ns or unready_at_ns or current.updated_at_ns)
+        if current.status.is_health_unknown:
+            since_ns = max(since_ns, _unresponsive_until_ns(snapshot, slot))
     else:
         attempts = itertools.takewhile(
             lambda task: task.healthy_at_ns is None, reversed(slot.chain)
@@ -451,7 +453,7 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
 
 def _unresponsive_until_ns(snapshot: Snapshot, slot: Slot) -> int:
     """Return when a slot's nodes were last unresponsive, which is not its revision's fault."""
-    if snapshot.is_on_unresponsive_node(slot.current):
+    if snapshot.is_delayed_by_node(slot.current):
         return snapshot.now_ns
     nodes = (snapshot.nodes.get(task.node_id) for task in slot.chain if task.node_id)
     return max((node.unresponsive_until_ns for node in nodes if node), default=0)

@@ -315,8 +315,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
 
 def _early_stop_reason(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) -> str:
     """Return why an evicted task must stop before its successor is healthy, or "" to keep it."""
-    is_ready = slot.current.status.state is TaskState.READY
-    if snapshot.forbids_overlap(old) and is_ready and snapshot.loss_reason(slot.current) is None:
+    if snapshot.forbids_overlap(old) and snapshot.can_start(slot.current):
         return "its successor is ready"
     if not snapshot.is_draining(old):
         # An incorrect constraint may match no nodes, and must not take down the whole service.

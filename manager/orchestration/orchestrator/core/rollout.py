@@ -47,7 +47,11 @@ from skep.manager.orchestration.orchestrator.core.progress import (
     last_rejected_task,
     slot_update,
 )
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up, is_running
+from skep.manager.orchestration.orchestrator.core.slots import (
+    Slot,
+    is_given_up,
+    may_serve,
+)
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 # Maximum number of slots named in a message. The status lists all of them.
@@ -416,7 +420,7 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
 
 
 def _is_serving(snapshot: Snapshot, task: Task) -> bool:
-    return is_running(task) and snapshot.loss_reason(task) is None
+    return may_serve(task) and snapshot.loss_reason(task) is None
 
 
 def _unfit_reason(snapshot: Snapshot, slot: Slot) -> str | None:

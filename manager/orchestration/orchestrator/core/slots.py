@@ -34,7 +34,7 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
     @property
     def representative(self) -> Task:
         """The latest serving task, or else the current task."""
-        return next((task for task in reversed(self.tasks) if is_running(task)), self.current)
+        return next((task for task in reversed(self.tasks) if may_serve(task)), self.current)
 
     @property
     def current(self) -> Task:
@@ -83,8 +83,8 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def is_serving(self) -> bool:
-        """Whether the slot has a desired task that is available."""
-        return any(is_running(task) for task in self.tasks)
+        """Whether the slot has a desired task that is available, or was when last known."""
+        return any(may_serve(task) for task in self.tasks)
 
     @property
     def needs_no_action(self) -> bool:
@@ -132,6 +132,18 @@ def is_running(task: Task) -> bool:
     return (
         task.desired_state is DesiredState.RUNNING
         and task.status.is_available
+        and task.lost_at_ns is None
+    )
+
+
+def may_serve(task: Task) -> bool:
+    """Return whether `is_running` applies, or applied until the task's health became unknown.
+
+    Such a task is not stopped before its successor is ready.
+    """
+    return (
+        task.desired_state is DesiredState.RUNNING
+        and task.status.may_be_available
         and task.lost_at_ns is None
     )
 

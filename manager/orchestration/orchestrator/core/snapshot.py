@@ -17,6 +17,7 @@ from skep.domain.options.constraints import are_met
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
+from skep.domain.rows.outages import NodeOutage, OutageStage
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DisruptionBudget, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
@@ -205,6 +206,7 @@ class Snapshot:
             for old in candidates
             if old.id != new.id
             and self.is_alive(old)
+            and not self.is_abandoned(old)
             and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
         ]
         return [*service_blockers, *self.previous_writers()]
@@ -270,7 +272,46 @@ class Snapshot:
             return None
         is_crowded = (node.id, task.slot) in self._crowded
         crowded = "too many replicas on the node" if is_crowded else None
-        return self.unfit_reason(node, task.revision) or crowded
+        outage = "engine unavailable" if node.outages and self._must_escape(task) else None
+        return self.unfit_reason(node, task.revision) or crowded or outage
+
+    def find_engine_outage(self, task: Task) -> NodeOutage | None:
+        """Return the confirmed outage of a task's engine on its node, if there is one."""
+        node = self.nodes.get(task.node_id) if task.node_id is not None else None
+        if node is None or not node.outages:
+            return None
+        return node.find_outage(self.spec_for(task).task.engine)
+
+    def _must_escape(self, task: Task) -> bool:
+        """Return whether a task must leave its node because its engine is unavailable."""
+        outage = self.find_engine_outage(task)
+        if outage is None or task.is_terminal:
+            return False
+        if not _has_process(task):
+            return not self.is_pinned(task)
+        return outage.stage is OutageStage.LASTING and self.can_move_start_first(task)
+
+    def can_move_start_first(self, task: Task) -> bool:
+        """Return whether a successor on another node could run before a task has stopped."""
+        is_member = is_numbered(self.spec_for(task))
+        is_fixed = task.pinned_node_id is not None or bool(task.run) or self.is_pinned(task)
+        return not (is_member or is_fixed or self._always_forbids_overlap(task))
+
+    def is_abandoned(self, task: Task) -> bool:
+        """Return whether nothing waits for a task that an unavailable engine was about to start.
+
+        The engine may still start it, but it gets no traffic, and its worker then stops it.
+        """
+        if task.is_wanted or self.find_engine_outage(task) is None:
+            return False
+        return not _has_process(task) and self.can_move_start_first(task)
+
+    def can_start(self, task: Task) -> bool:
+        """Return whether a task is prepared, on a node that is able to start it now."""
+        if task.status.state is not TaskState.READY or self.loss_reason(task) is not None:
+            return False
+        node, engine = self.nodes.get(task.node_id or NodeId("")), self.spec_for(task).task.engine
+        return node is None or all(outage.component != engine for outage in node.outages)
 
     def may_stay(self, task: Task) -> bool:
         """Return whether a task of the current revision is neither lost nor due for eviction."""
@@ -286,6 +327,7 @@ class Snapshot:
             node.id
             for node in self.nodes.values()
             if node.state is not NodeState.DOWN
+            and not node.outages
             and node.availability is not Availability.DRAIN
             and self._meets_constraints(node, revision)
         )
@@ -300,6 +342,10 @@ class Snapshot:
         """Return whether a task's node is silent, but has not reached its timeout yet."""
         node = self.nodes.get(task.node_id) if task.node_id is not None else None
         return node is not None and node.is_unresponsive
+
+    def is_delayed_by_node(self, task: Task) -> bool:
+        """Return whether a task's node, rather than its revision, keeps it from making progress."""
+        return self.is_on_unresponsive_node(task) or self.find_engine_outage(task) is not None
 
     def is_draining(self, task: Task) -> bool:
         """Return whether a task's node is being drained."""
@@ -399,6 +445,10 @@ class Snapshot:
             slot=slot,
             pinned_node_id=pinned_node_id,
         )
+
+
+def _has_process(task: Task) -> bool:
+    return task.status.pid is not None or task.status.is_up
 
 
 def read_snapshot(

@@ -31,6 +31,7 @@ from skep.domain.rows.nodes import (
     has_engine,
 )
 from skep.domain.rows.objects import Task
+from skep.domain.rows.outages import AGENT
 from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
@@ -386,6 +387,18 @@ FILTERS: tuple[Filter, ...] = (
         lambda requirements: requirements.spec.reservations != Resources(),
     ),
     *COMPATIBILITY_FILTERS,
+    Filter(
+        "engine outage",
+        lambda load, requirements: (
+            not (load.node.outages and load.node.find_outage(requirements.spec.engine))
+        ),
+        lambda count: f"engine unavailable on {_nodes(count)}",
+    ),
+    Filter(
+        "agent outage",
+        lambda load, requirements: not (load.node.outages and load.node.find_outage(AGENT)),
+        lambda count: f"agent stalled on {_nodes(count)}",
+    ),
     *SINGLE_HOLDER_FILTERS,
     Filter(
         "system memory",

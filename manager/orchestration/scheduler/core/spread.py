@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.options.constraints import branch_of
+from skep.domain.rows.outages import NETPROXY, OutageStage
 from skep.manager.orchestration.scheduler.core.filters import (
     Filter,
     NodeLoad,
@@ -57,12 +58,19 @@ def rank(load: NodeLoad, service_id: ServiceId, revision: int, slot: RunSlot | N
 
 
 def node_penalty(load: NodeLoad, service_id: ServiceId, revision: int) -> int:
-    """Return the ranking penalty of a node that may be lost, is isolated, or fails a revision."""
+    """Return the ranking penalty of a node that may be failing, or that fails a revision."""
     failures = load.failures.get((service_id, revision), 0) if load.failures else 0
     faults = failures if failures >= FAULTY_NODE_FAILURES else 0
     if load.node.path_faults and load.node.is_isolated:
         faults += _ISOLATED
-    return faults + _SUSPICIOUS if load.is_suspicious else faults
+    is_suspicious = load.is_suspicious
+    if load.node.outages:
+        # Filters handle the other outages, and only for the tasks that they affect.
+        is_suspicious = is_suspicious or any(
+            outage.stage is OutageStage.BRIEF or outage.component == NETPROXY
+            for outage in load.node.outages
+        )
+    return faults + _SUSPICIOUS if is_suspicious else faults
 
 
 class NodeGroup:

@@ -53,6 +53,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
 from skep.manager.orchestration.scheduler.core.place import unschedulable_problem
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.workloads.resources.core.killed import list_killed
+from skep.manager.workloads.resources.core.outages import outage_problems
 from skep.manager.workloads.resources.core.readiness import readiness_problems
 
 # Maximum number of distinct problems per service, and of slots listed per problem.
@@ -123,7 +124,9 @@ def service_view(view: View, service: Service) -> ServiceView:
     done = {task.slot for task in latest if is_done(snapshot, task)}
     given_up = {task.slot for task in latest if is_given_up(task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
+    outages = outage_problems(snapshot, tasks, SLOTS_LIMIT)
     errors = (
+        *outages,
         *((Problem(text=service.budget_wait),) if service.budget_wait else ()),
         *(
             (Problem(cause=Cause(code=ProblemCode.HELD), text=service.hold_reason()),)
@@ -148,6 +151,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         is_converged=(
             len(up_to_date) + len(done) == count
             and not has_leftovers
+            and all(problem.cause.code is not ProblemCode.DEGRADED for problem in outages)
             and not (service.holds and up_to_date)
             and not service.is_removing
             and _has_allocated_ports(service)
@@ -171,7 +175,7 @@ def _with_stable_track(status: ServiceView, stable: Track, canary: Track) -> Ser
     is_starting = is_starting_tasks(stable) or is_starting_tasks(canary)
     return replace(
         status,
-        running=sum(slot.is_serving for slot in stable.slots.values()),
+        running=sum(any(map(is_running, slot.tasks)) for slot in stable.slots.values()),
         problems=(*status.problems, *_problems(stable.snapshot.service, tasks))[:PROBLEMS_LIMIT],
         is_awaiting_promotion=status.service.is_awaiting_promotion and not is_starting,
     )
@@ -266,10 +270,11 @@ def _group_errors_by_node(tasks: Iterable[tuple[Node | None, Task]]) -> tuple[Pr
 
 
 def _is_reachable(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task is non-terminal and is not assigned to a node that is down."""
+    """Return whether a task is non-terminal, and is neither abandoned nor on a lost node."""
     node = None if task.node_id is None else snapshot.nodes.get(task.node_id)
     is_up = node is not None and node.state is not NodeState.DOWN
-    return not task.is_terminal and (is_up or task.node_id is None)
+    is_awaited = not (task.is_terminal or snapshot.is_abandoned(task))
+    return is_awaited and (is_up or task.node_id is None)
 
 
 def _has_allocated_ports(service: Service) -> bool:

@@ -8,7 +8,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.explain.conditions import describe_status
-from skep.worker.core.checks import UNCONFIRMED_CLAIM_S
+from skep.worker.core.checks import EXPIRY_S
 from skep.worker.core.events import Call, CallSucceeded, ScheduleCall, StartCall, TaskEffect
 from skep.worker.core.health import kill_delay_s
 from skep.worker.engine.protocol import ExistingTask, Started
@@ -123,15 +123,29 @@ def test_leader_check_continues_until_the_process_exits() -> None:
     assert [*claims, task.status.is_leader] == [False, True, False]
 
 
-def test_unresponsive_engine_withdraws_the_leader_claim_but_not_readiness() -> None:
-    task = Member()
-    task.check(Call.READY_PROBE, None)
-    task.check(Call.LEADER_PROBE, None)
-    for elapsed_s, is_leader in ((3.0, True), (6.0, True), (UNCONFIRMED_CLAIM_S, False)):
-        for call in (Call.READY_PROBE, Call.LEADER_PROBE):
-            task.due(call, task.now + elapsed_s)
-            task.failed(call, "cannot connect", task.now + elapsed_s, is_retryable=True)
-        assert (task.status.is_available, task.status.is_leader) == (True, is_leader)
+@pytest.mark.parametrize("call", [Call.PROBE, Call.READY_PROBE, Call.LEADER_PROBE])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_result_that_cannot_be_refreshed_expires(call: Call, hangs: bool) -> None:
+    task = Member(HEALTH)
+    for check in (Call.PROBE, Call.READY_PROBE, Call.LEADER_PROBE):
+        task.check(check, None)
+    started_at = task.now + 100
+    task.due(call, started_at)
+    if not hangs:
+        task.failed(call, "cannot connect", started_at, is_retryable=True)
+    task.machine.expire_checks(at(started_at + EXPIRY_S - 1))
+    assert task.status.is_available
+    task.now = started_at + EXPIRY_S + (60 if hangs else 0)
+    task.machine.expire_checks(at(task.now))
+    assert not task.status.is_available
+    assert (task.status.may_be_available, task.status.is_leader) == (True, True)
+    assert task.status.check_error
+
+    task.restart_agent(task.now)
+    for check in (Call.PROBE, Call.READY_PROBE, Call.LEADER_PROBE):
+        assert task.status.is_health_unknown
+        task.check(check, None)
+    assert (task.status.is_available, task.status.check_error) == (True, "")
 
 
 def test_restarted_agent_keeps_the_status_and_checks_it_immediately() -> None:

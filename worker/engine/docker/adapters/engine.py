@@ -125,14 +125,35 @@ class DockerEngine:
         self._hooks = HookRunner(env, api, self._files, self._work)
         self._watching: asyncio.Task[None] | None = None
         self._notes: tuple[EngineCapabilities, Pairs] | None = None
+        self._has_info = False
         self._is_closed = False
 
     @property
     def name(self) -> str:
         return DOCKER
 
+    async def ping(self) -> None:
+        """Raise Retryable if the engine is unavailable."""
+        if not self._has_info:
+            # dockerd responds to pings even while containerd is hung.
+            await self.notes()
+            return
+        try:
+            await self._api.read(ApiPath("_ping", versioned=False))
+        except ApiError as error:
+            raise Retryable(f"failed to ping the Docker engine: {error}") from error
+
     async def notes(self) -> Pairs:
         """Return the engine's node attributes. Raises Retryable if the engine is unavailable."""
+        try:
+            notes = await self._read_notes()
+        except Retryable:
+            self._has_info = False
+            raise
+        self._has_info = True
+        return notes
+
+    async def _read_notes(self) -> Pairs:
         capabilities = await self._api.get_capabilities()
         try:
             if (

@@ -17,7 +17,7 @@ CONTAINERD_ROOT = "/var/lib/containerd"
 
 
 class DockerNotes(Struct, frozen=True, kw_only=True):
-    """The engine's node attributes, and its name if it is available."""
+    """The engine's node attributes, and its name if it has responded."""
 
     engines: tuple[str, ...] = ()
     notes: Pairs = ()
@@ -93,11 +93,6 @@ def find_unsupported_reason(info: Mapping[str, Any]) -> str:
     return ""
 
 
-def unavailable_attributes(reason: str, previous: Pairs = ()) -> Pairs:
-    """Return the node attributes for an unavailable engine.
-
-    Engine labels are copied from `previous`, so that running containers still satisfy their
-    placement constraints.
-    """
-    labels = {name: value for name, value in previous if name.startswith(ENGINE_LABELS)}
-    return pairs({NOTE: f"cannot start containers on this node: {reason}"} | labels)
+def unavailable_attributes(reason: str) -> Pairs:
+    """Return the node attributes for an engine that has not responded since the agent started."""
+    return ((NOTE, f"cannot start containers on this node: {reason}"),)

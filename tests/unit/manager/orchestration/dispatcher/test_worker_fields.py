@@ -82,7 +82,11 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "RenewRequest": {VALIDATED: "public_key storage_key"},
     "LeaveRequest": {SCALAR: "force", NESTED: "machine"},
     "GetOwnNodeRequest": {},
-    "WorkerMessage": {NESTED: "register heartbeat statuses image volume paths metrics copies"},
+    "WorkerMessage": {
+        NESTED: "register heartbeat statuses image volume paths metrics copies outages"
+    },
+    "OutageReport": {NESTED: "outages"},
+    "NodeOutage": {MATCHED: "component stale_task_ids", SCALAR: "stage", BOUNDED: "reason"},
     "CopyReport": {MATCHED: "engine", NESTED: "copies"},
     "LocalCopy": {
         MATCHED: "name engine backup_ids",
@@ -97,7 +101,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "name",
         SCALAR: "role",
         BOUNDED: "instance_id",
-        NESTED: "description machine position tasks",
+        NESTED: "description machine position tasks outages",
     },
     "StatePosition": {BOUNDED: "epoch_id", SCALAR: "version wall_ns"},
     "HeldTask": {
@@ -118,7 +122,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "StatusBatch": {SCALAR: "number", NESTED: "reports"},
     "TaskReport": {MATCHED: "task_id", NESTED: "status"},
     "TaskStatus": {
-        VALIDATED: "state counter start_bound_ns volumes",
+        VALIDATED: "state counter start_bound_ns volumes is_health_unknown",
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id check_error",
         SCALAR: "since_ns reason exit_code pid is_healthy has_image_check memory_kills "

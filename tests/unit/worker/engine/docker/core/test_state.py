@@ -12,7 +12,7 @@ from skep.domain.spec.service import INHERITED_TIMINGS, HealthCheck
 from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.causes import Explanation
-from skep.worker.engine.docker.core.description import build_attributes, unavailable_attributes
+from skep.worker.engine.docker.core.description import build_attributes
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.image import merge_health_checks
 from skep.worker.engine.docker.core.records import ContainerRecord
@@ -350,9 +350,4 @@ def test_node_attributes() -> None:
         "engine.labels.a": "b=c",
         "engine.labels.com.example.rack": "",
         "engine.labels.disk": "ssd",
-    }
-    # An unavailable engine keeps its labels, so that its containers are not evicted.
-    assert dict(unavailable_attributes("it hangs", pairs(attributes))) == {
-        **engine_labels,
-        "docker": "cannot start containers on this node: it hangs",
     }
