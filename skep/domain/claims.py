@@ -29,6 +29,8 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 
 _ROUTERS, _MIDDLEWARES = "traefik.http.routers.", "traefik.http.middlewares."
+_SERVICES = "traefik.http.services."
+_EARLIER = "-skep-earlier"
 _CACHE_SIZE = 4096
 # Matches only plain host names. Anything else may contain escapes, which Traefik would resolve.
 _HOST = re.compile(r"Host\(`([a-z0-9._-]+)`\)")
@@ -316,6 +318,53 @@ def drop_lost_requests(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pair
         elif rules[name]:
             result[label] = rules[name] if field == "rule" else value
     return pairs(result)
+
+
+def list_requests(labels: Pairs) -> tuple[str, ...]:
+    """Return the keys of all requests that Traefik labels route."""
+    return tuple(sorted(_keys(labels))) if labels else ()
+
+
+def host_of(key: str) -> str:
+    """Return the host of the requests with this key, or `ALL_HOSTS` if it names no single host."""
+    matches = (_HOST.fullmatch(matcher) for matcher in key.split(" && "))
+    return next((match[1] for match in matches if match), ALL_HOSTS)
+
+
+def drop_requests(labels: Pairs, keys: Collection[str]) -> Pairs:
+    """Return a service's labels without the routes for the requests with these keys."""
+    routers = _routers(labels) if keys else ()
+    return drop_lost_requests(labels, {(router.name, key) for router in routers for key in keys})
+
+
+def add_requests(labels: Pairs, earlier: Pairs, keys: Collection[str]) -> Pairs:
+    """Return a service's labels with some of the routes of its `earlier` labels.
+
+    The earlier objects get other names, because the current labels may redefine them.
+    """
+    earlier = _name_balancer(drop_requests(earlier, _keys(earlier).difference(keys)))
+    subjects, result = _label_subjects(earlier), dict(_name_balancer(labels))
+
+    def rename(kind: str, reference: str) -> str:
+        name = reference.strip().removesuffix("@swarm")
+        return name + _EARLIER if f"traefik.http.{kind}s.{name}" in subjects else reference
+
+    for label, value in earlier:
+        *_, kinds, name, field = label.split(".", 4)
+        if (last := field.rpartition(".")[2]) in ("middlewares", "service"):
+            value = ",".join(rename(last.removesuffix("s"), used) for used in value.split(","))
+        result[f"traefik.http.{kinds}.{name}{_EARLIER}.{field}"] = value
+    return pairs(result)
+
+
+def _name_balancer(labels: Pairs) -> Pairs:
+    """Make routers name their load balancer, which Traefik infers only if there is just one."""
+    names = {label.split(".")[3] for label, _ in labels if label.startswith(_SERVICES)}
+    if len(names) != 1:
+        return labels
+    [name] = names
+    defaults = {f"{_ROUTERS}{router.name}.service": name for router in _routers(labels)}
+    return pairs(defaults | dict(labels))
 
 
 def resolve_claims(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:

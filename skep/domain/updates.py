@@ -14,8 +14,10 @@ from collections.abc import Iterable, Iterator
 
 from skep.domain.base import Struct, replace
 from skep.domain.confidential import REDACTED
+from skep.domain.fencing import without_default_fencing
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import (
     PROCESS,
     FailureAction,
@@ -76,6 +78,41 @@ def find_overlap_obstacle(spec: ServiceSpec, tasks: Iterable[Task]) -> Obstacle 
     """Return what, apart from mounts, makes it unsafe to run two tasks in one slot, or None."""
     obstacles = (*_exclusive_resource_obstacles(spec), *_written_file_obstacles(spec, tasks))
     return next(iter(obstacles), None)
+
+
+def can_overlap(
+    old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task], nodes: Iterable[Node]
+) -> bool:
+    """Return whether a service may start while the service that it replaces still has `tasks`.
+
+    Storage is not considered. Unlike the tasks of one service, the two need no health check: the
+    old service keeps all of the traffic until the new one is ready.
+    """
+    if any(without_default_fencing(spec).task.is_exclusive for spec in (old, new)):
+        return False
+    if new.update.order is not None:
+        return new.update.order is UpdateOrder.START_FIRST
+    has_files = new.task.engine == PROCESS and any(_written_file_obstacles(old, tasks))
+    return not (has_files or compete_for_node(old, new, nodes))
+
+
+def compete_for_node(old: ServiceSpec, new: ServiceSpec, nodes: Iterable[Node]) -> bool:
+    """Return whether the tasks of two services may need the same socket or device of a node."""
+    first, second = old.task.run.container, new.task.run.container
+    if first.network_mode == second.network_mode == "host":
+        return True
+    if set(first.devices) & set(second.devices) or (
+        first.device_requests and second.device_requests
+    ):
+        return True
+    if old.task.engine != PROCESS or new.task.engine != PROCESS:
+        return False
+    return bool(_list_targets(old) & _list_targets(new)) and any(_port_obstacles((old, new), nodes))
+
+
+def _list_targets(spec: ServiceSpec) -> set[int]:
+    published, exposed = (p.target for p in spec.ports), (p.target for p in spec.exposed)
+    return {*published, *exposed, *routing_of(spec).ports}
 
 
 def resolve_policy(

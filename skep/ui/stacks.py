@@ -26,6 +26,7 @@ from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.stackhistory import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
+from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.explain.stacks import downgrade_warning, no_rollback_target
@@ -243,8 +244,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         yield f"{name} will be created"
     yield from mount_notes(plan.mounts)
     yield from (*plan.path_notes, *plan.data_notes)
-    for new, old in plan.renamed:
-        yield f"{new} will replace {old} and take over its data"
+    yield from (describe_handover(item, "will take") for item in plan.handovers)
     for service in plan.services:
         if service.budget_wait:
             yield f"{service.name} will wait: {service.budget_wait}"

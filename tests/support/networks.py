@@ -119,6 +119,10 @@ def _check_attachments(view: View) -> Iterator[str]:
             names.add("ingress")
         rows = (view.get(Network, attachment.network_id) for attachment in task.attachments)
         attached = {row.name if row is not None else "?" for row in rows}
+        earlier = (row.spec for row in view.revisions_of(task.service_id))
+        if "ingress" in attached - names and any(s.ports or routing_of(s).ports for s in earlier):
+            # The task may have served a port or route until another service took it over.
+            names.add("ingress")
         if attached != names:
             yield (
                 f"task {task.id} is attached to {sorted(attached)}, but its spec requires "

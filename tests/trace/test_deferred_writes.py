@@ -16,7 +16,15 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, StackSpec
+from skep.domain.spec.service import (
+    DOCKER,
+    Port,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core import stacks
@@ -140,19 +148,24 @@ def test_update_without_author_gets_deployer_permissions(stage: Stage) -> None:
 
 
 def _replace_with_bad_release(stage: Stage, user: User) -> None:
-    """Prune `old` immediately, by giving its port to a service that fails."""
-    deploy(stage, user, shop(app("new", CRASHING, ports=PORTS)), prune=True)
+    """Prune `old` by giving its port to a service that stops it first, and then fails."""
+    policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
+    deploy(stage, user, shop(app("new", CRASHING, ports=PORTS, update=policy)), prune=True)
 
 
 def test_rollback_restores_previous_spec_after_author_is_removed(stage: Stage) -> None:
     deploy(stage, ROOT, shop(app("old", mounts=(HOST,), ports=PORTS)))
     run(stage)
     _replace_with_bad_release(stage, ANNA)
+    run(stage, 4)
+    assert not exists(stage, "old")
     stage.store.commit(lambda tx: tx.remove(User, ANNA.id))
     run(stage, FAILED_S)
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert stage.store.tables.named(Service, "old").spec.task.run.mounts == (HOST,)
-    assert set(audited(stage)) == {("deployer anna", "AutomaticRollback", False)}
+    assert set(audited(stage)) == {
+        ("deployer anna", action, False) for action in ("ContinueDeploy", "AutomaticRollback")
+    }
     history = revisions_of(stage.store.tables, stage.stack())
     assert [row.is_automatic for row in history] == [True, False, False]
 

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Hashable, Iterator
 
 from skep.domain.base import NetworkId, ServiceId, replace
-from skep.domain.checks.service import ports_collide
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -97,9 +96,6 @@ class Allocator(Reconciler):
             is_on_networks = _is_on_networks(row) or _is_on_networks(change.old)
             has_addresses = is_on_networks or changes_numbering(change.old, row)
             keys: tuple[str, ...] = (row.id, *_ADDRESSES) if has_addresses else (row.id,)
-            if row.successors:
-                successors = (self.store.tables.named(Service, name) for name in row.successors)
-                keys += tuple(new.id for new in successors if new is not None)
             return (*keys, *_USERS) if is_removed else keys
         if type(row) is Volume:
             return _USERS if is_removed else ()
@@ -130,7 +126,7 @@ class Allocator(Reconciler):
     def trigger(self, tx: Transaction) -> None:
         """Allocate ports and addresses in the transaction that creates the services and tasks."""
         for row in tuple(tx.base_writes.values()):
-            if type(row) is Service and row.ports is None:
+            if type(row) is Service and _has_new_ports(row):
                 self._allocate_ports(tx, row.id)
         if any(type(row) is Task and _may_need_addresses(row) for row in tx.base_writes.values()):
             with self._index.invalidate_on_error():
@@ -224,11 +220,8 @@ class Allocator(Reconciler):
         service = tx.get(Service, service_id)
         if service is None or service.is_removing:
             return
-        services = tx.all(Service)
-        if service.spec.ports and any(_is_holding_ports_for(other, service) for other in services):
-            return
         try:
-            ports = allocate_ports(service, services)
+            ports = allocate_ports(service, tx.all(Service))
         except LookupError as error:
             log.warning("service=%s why=%s", service.name, error)
             return
@@ -246,14 +239,12 @@ def _remove_users(tx: Transaction) -> None:
         tx.remove(TaskUser, user.id)
 
 
-def _is_holding_ports_for(old: Service, new: Service) -> bool:
-    """Return whether a renamed service has yet to release a port to its successor."""
-    is_predecessor = new.name in old.successors and not old.is_removing
-    return is_predecessor and any(
-        ports_collide(old_port, new_port)
-        for old_port in old.effective_ports
-        for new_port in new.spec.ports
-    )
+def _has_new_ports(service: Service) -> bool:
+    """Return whether a service is new, or its fixed ports differ from the allocated ones."""
+    if service.ports is None or len(service.ports) != len(service.spec.ports):
+        return True
+    pairs = zip(service.spec.ports, service.ports, strict=True)
+    return any(port != allocated for port, allocated in pairs if port.published is not None)
 
 
 def _is_on_networks(row: Object | None) -> bool:

@@ -156,10 +156,19 @@ class Orchestrator(ServiceReconciler):
         if type(row) is Node and (row.is_ahead or row.id in self._ahead):
             return self.all_keys()
         keys = super().keys_for(change)
+        if type(row) is Task and row.is_terminal:
+            return (*keys, *self._list_successors(row.service_id))
         if type(row) is not Node or not _affects_placement(change):
             return keys
         services = self.store.tables.all(Service)
         return (*keys, *(row.id for row in services if not row.spec.mode.is_counted))
+
+    def _list_successors(self, service_id: ServiceId) -> list[ServiceId]:
+        """Return the services that may be waiting for a service's tasks to exit."""
+        view = self.store.tables
+        service = view.get(Service, service_id)
+        names = () if service is None else (new.name for new in service.list_successors())
+        return [row.id for name in names if (row := view.named(Service, name))]
 
     async def reconcile(self, key: Hashable) -> None:
         """Move one service toward its desired state."""

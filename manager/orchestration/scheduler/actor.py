@@ -36,6 +36,7 @@ from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.usage import Usage, equivalence_key
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, encoded_size
 from skep.manager.orchestration.services.canary_status import select_track
+from skep.manager.orchestration.services.handovers import list_replaced
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 from skep.runtime.actor import Mailbox
 from skep.runtime.env import Env
@@ -149,14 +150,8 @@ def place_pending(
     decided = place(pending, loads, budget.admit, places, usage.index)
     for placement in itertools.chain(decided, unschedulable.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
-            slot_tasks = slot_of(placement.task.service_id).get(placement.task.run_slot, ())
-            placement = place_as_replacement(
-                placement,
-                loads,
-                requirements_of,
-                places,
-                select_track(tx, placement.task, slot_tasks),
-            )
+            candidates = _list_replaceable(tx, placement.task, slot_of(placement.task.service_id))
+            placement = place_as_replacement(placement, loads, requirements_of, places, candidates)
         undecided.pop(placement.task.id)
         key = placement.task.service_id, placement.task.revision
         if placement.explanation and placement.task.id not in unschedulable and key not in rejected:
@@ -243,6 +238,19 @@ def _may_use_system_memory(task: Task, reader: RequirementsReader) -> bool:
     """Return whether a task may fit where other tasks of its revision do not."""
     requirements = reader.read(task)
     return requirements is not None and requirements.may_use_system_memory
+
+
+def _list_replaceable(
+    tx: Transaction, task: Task, by_slot: dict[RunSlot, list[Task]]
+) -> list[list[Task]]:
+    """Return the groups of tasks, each on one node, that exit before a waiting task starts."""
+    by_node: dict[NodeId, list[Task]] = {}
+    for service in list_replaced(tx, tx.get(Service, task.service_id)):
+        for old in tx.tasks_of_service(service.id):
+            if old.node_id is not None and not old.is_terminal:
+                by_node.setdefault(old.node_id, []).append(old)
+    own = select_track(tx, task, by_slot.get(task.run_slot, ()))
+    return [*([old] for old in own), *by_node.values()]
 
 
 def _by_slot(tasks: Iterable[Task]) -> dict[RunSlot, list[Task]]:

@@ -34,7 +34,7 @@ def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
         if run.one_off is None or not run.one_off.excludes_service:
             continue
         origin = view.get(Service, run.one_off.origin.service_id)
-        is_replaced = origin is None or origin.is_removing or service.name in origin.successors
+        is_replaced = origin is None or origin.is_removing or service.name in origin.heirs
         if run.one_off.origin.service_id == service.id or (
             is_replaced and write_same_storage(run.spec, service.spec)
         ):

@@ -353,13 +353,15 @@ def find_publishers(
     excluded_names = {spec.name for spec in specs}.union(exclude)
     taken: Publishers = {}
     for service in tx.all(Service):
-        if service.name in excluded_names:
+        # A service that is being removed no longer receives connections.
+        if service.name in excluded_names or service.is_removing:
             continue
         # The ingress router listens on the host network of the nodes, and receives the requests for
         # all hosts there.
         numbers = ports_of(service.spec) if is_router(service.spec) else ()
         router_ports = (Port(target=number, published=number) for number in numbers)
-        for port in (*(service.ports or ()), *service.spec.ports, *router_ports):
+        retained = () if service.handover is None else service.handover.retained.ports
+        for port in (*(service.ports or ()), *service.spec.ports, *router_ports, *retained):
             if port.published in requested:
                 taken.setdefault((port.published, port.protocol), {})[port] = service.name
     return taken

@@ -130,6 +130,6 @@ def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
         candidate is not None
         and not candidate.is_removing
         and (candidate.created_at_ns, candidate.name) < (service.created_at_ns, service.name)
-        and service.name not in candidate.successors
+        and service.name not in candidate.heirs
         for candidate in services
     )

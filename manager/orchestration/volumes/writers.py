@@ -20,6 +20,7 @@ from skep.domain.storage import (
     writes_to_any,
 )
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.handovers import list_replaced
 from skep.manager.orchestration.services.oneoffs import find_excluding_runs
 from skep.manager.orchestration.services.revisions import spec_of
 
@@ -31,8 +32,22 @@ def previous_writers(view: View, service: Service) -> list[Task]:
     predecessor in a rename, is being removed, or no longer mounts that storage. A task on a lost
     node counts only if it is fenced, since nothing else would ever report its exit.
 
-    A one-off run of the service's default command also counts as a writer.
+    A one-off run of the service's default command also counts as a writer, as does any task of
+    a predecessor in a stop-first handover.
     """
+    replaced = [task for old in list_replaced(view, service) for task in _list_blockers(view, old)]
+    return [*replaced, *_find_writers(view, service)]
+
+
+def _list_blockers(view: View, old: Service) -> list[Task]:
+    """Return the tasks of a predecessor that may run now or later."""
+    if old.is_removing:
+        return [task for task, _ in _live_tasks(view, old)]
+    tasks = view.tasks_of_service(old.id)
+    return [task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)]
+
+
+def _find_writers(view: View, service: Service) -> list[Task]:
     if service.spec.update.order is UpdateOrder.START_FIRST:
         return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
     volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
@@ -48,11 +63,8 @@ def previous_writers(view: View, service: Service) -> list[Task]:
     targets = _target_specs(view, service)
     writers = _excluding_tasks(view, service)
     for other_service in view.all(Service):
-        if service.name in other_service.successors and not other_service.is_removing:
-            tasks = view.tasks_of_service(other_service.id)
-            writers += (
-                task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)
-            )
+        if service.name in other_service.heirs and not other_service.is_removing:
+            writers += _list_blockers(view, other_service)
         elif other_service.id != service.id and (
             other_service.name in volume_owners
             or other_service.name in targets

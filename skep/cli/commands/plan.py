@@ -19,6 +19,7 @@ from skep.domain.messages.planning import PlannedChange, PlannedService, PlanSta
 from skep.domain.spec.service import DOCKER
 from skep.explain import diff as differ
 from skep.explain.canary import describe_strategy
+from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.listing.fields import Field, Fields
@@ -113,8 +114,7 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
     yield from mount_notes(response.mounts)
     for name in (*response.networks_created, *response.files_created):
         yield f"would create {name}"
-    for new, old in response.renamed:
-        yield f"would replace {old} with {new}, which takes over its data"
+    yield from (describe_handover(item, "would take") for item in response.handovers)
     yield from (f"skep: {note}" for note in (*response.path_notes, *response.data_notes))
     yield from (f"skep: warning: {note}" for note in response.backup_notes)
     for name in response.retained:

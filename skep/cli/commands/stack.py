@@ -37,6 +37,7 @@ from skep.domain.messages.control import DeployStackResponse, OverrideScope, Pro
 from skep.domain.messages.files import VolumeView
 from skep.domain.spec.service import DOCKER
 from skep.explain import images
+from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
@@ -181,10 +182,8 @@ async def report_and_wait(
     ):
         for name in names:
             output.note(f"{action} {name}{suffixes.get(name, '')}")
-    for new, old in response.renamed:
-        output.note(
-            f"{new} replaces {old} and takes over its data; it starts once {old} has stopped"
-        )
+    for handover in response.handovers:
+        output.note(describe_handover(handover))
     for scaled in response.scaled_down:
         output.note(
             f"scaled {scaled.name} down from {scaled.before} to {scaled.after} to match the stack "

@@ -15,6 +15,7 @@ from collections.abc import Collection
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.messages.endpoints import Diagnosis
 from skep.domain.messages.files import SecretView
+from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import (
     Cluster,
@@ -659,8 +660,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Jobs that the rollback did not rerun."""
     preview_notes: tuple[str, ...] = ()
     """The changes made to a preview's spec for isolation."""
-    renamed: Pairs = ()
-    """Services that take over the storage of a removed service, as (new name, old name)."""
+    handovers: tuple[PlannedHandover, ...] = ()
+    """The storage, published ports, routes and aliases that move to other services."""
     disk_alerts: Pairs = ()
     """Nodes of the stack with full or nearly full disks, as (name, alert)."""
     path_notes: tuple[str, ...] = ()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Pairs, Struct
+from skep.domain.base import Struct
 from skep.domain.messages.control import DeployStackRequest, MountOutcome
+from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
@@ -72,8 +73,8 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     retained: tuple[str, ...] = ()
     """Services that are no longer in the stack's spec."""
     is_changed: bool = False
-    renamed: Pairs = ()
-    """Services that take over the storage of a removed service, as (new name, old name)."""
+    handovers: tuple[PlannedHandover, ...] = ()
+    """The storage, published ports, routes and aliases that move to other services."""
     path_notes: tuple[str, ...] = ()
     """See `DeployStackResponse.path_notes`."""
     mounts: tuple[MountOutcome, ...] = ()

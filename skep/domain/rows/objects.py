@@ -39,6 +39,7 @@ from skep.domain.rows.copies import (
     RetainedCopy,
     Survivor,
 )
+from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
@@ -232,10 +233,8 @@ class Service(Object, frozen=True, kw_only=True):
     """The latest revision with writable storage that may have run, as recorded from tasks that have
     since been deleted, or 0 if there is none.
     """
-    successors: tuple[str, ...] = ()
-    """Names of the services that take over this service's storage after a rename. They do not start
-    until this service is removed and its tasks have exited.
-    """
+    handover: ServiceHandover | None = None
+    """Set while other services take over its storage, published ports, routes or aliases."""
     done_revision: int = 0
     """The task revision that is known to run to completion (see `Task.is_done`), or 0."""
     one_off: OneOff | None = None
@@ -274,6 +273,19 @@ class Service(Object, frozen=True, kw_only=True):
         """Whether the service has scaled to zero, and starts a task when it is needed."""
         is_at_zero = not self.spec.replicas and self.spec.can_sleep
         return is_at_zero and not (self.is_stopped or self.is_removing)
+
+    def list_successors(self) -> tuple[Successor, ...]:
+        """Return the services that take anything over from this service."""
+        return () if self.handover is None else self.handover.successors
+
+    @property
+    def heirs(self) -> tuple[str, ...]:
+        """The names of the services that take over this service's storage after a rename. They do
+        not start until this service is removed and its tasks have exited.
+        """
+        if self.handover is None:
+            return ()
+        return tuple(new.name for new in self.handover.successors if new.is_heir)
 
     def hold_reason(self, slot: int | None = None) -> str:
         """Return why an operation keeps a slot (by default, any slot) stopped, or ""."""

@@ -26,7 +26,7 @@ from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import losses
-from skep.manager.workloads.stacks.core import renames
+from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation

@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from skep.domain.base import NodeId, TaskId
+from skep.domain.exposure import find_withheld, subtract
 from skep.domain.options.constraints import are_met
+from skep.domain.rows.handovers import Exposure
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.rows.states import LEGAL_TRANSITIONS, DesiredState, TaskState, desired_order, order
@@ -289,15 +291,22 @@ class ClusterChecker:
             self._fail(f"slot {task.name} has {len(desired)} desired tasks: {ids}")
 
     def _check_ports(self, service: Service, tables: Tables) -> None:
-        ports = {(port.published, port.protocol) for port in service.ports or ()}
+        predecessors = [row for row in tables.all(Service) if row.handover]
+
+        def list_served(row: Service) -> set[str]:
+            allocated = Exposure(ports=() if row.is_removing else row.ports or ())
+            served = (
+                subtract(allocated, find_withheld(row, predecessors)) if row.ports else allocated
+            )
+            return {f"{port.published}/{port.protocol.value}" for port in served.ports}
+
+        ports = list_served(service)
         for other in tables.all(Service):
             # While a port moves between the services of a stack, both may claim it.
             is_same_stack = service.stack_id is not None and other.stack_id == service.stack_id
-            if other.id != service.id and (self.expects_honesty or not is_same_stack):
-                shared = ports & {(port.published, port.protocol) for port in other.ports or ()}
-                if shared:
-                    text = ", ".join(f"{number}/{protocol.value}" for number, protocol in shared)
-                    self._fail(f"{service.name} and {other.name} both publish {text}")
+            is_checked = other.id != service.id and (self.expects_honesty or not is_same_stack)
+            if ports and is_checked and (shared := ", ".join(sorted(ports & list_served(other)))):
+                self._fail(f"{service.name} and {other.name} both publish {shared}")
 
     def _fail(self, text: str) -> None:
         self._world.problem(f"violation: {text}")

@@ -80,7 +80,7 @@ class StorageChecker:
                         )
                 case IdempotencyRecord() if row.method.endswith("/RenewVolume") and not is_gone:
                     self._renewed(msgspec.msgpack.decode(row.response, type=VolumeView))
-                case Service() if row.successors != getattr(change.old, "successors", ()):
+                case Service() if row.heirs != getattr(change.old, "heirs", ()):
                     self._renamed(row)
                 case Node() if is_gone:
                     self._node_removed(row.id, tables)
@@ -137,7 +137,7 @@ class StorageChecker:
         for homes in self._homes.values():
             slot_homes = {slot: home for (name, slot), home in homes.items() if name == old.name}
             homes.update(
-                {(name, slot): slot_homes[slot] for name in old.successors for slot in slot_homes}
+                {(name, slot): slot_homes[slot] for name in old.heirs for slot in slot_homes}
             )
 
     def _node_removed(self, node_id: NodeId, tables: Tables) -> None:

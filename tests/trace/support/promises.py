@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from skep.domain.base import ServiceId, TaskId
+from skep.domain.exposure import find_withheld, subtract
+from skep.domain.rows.handovers import Exposure
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import (
@@ -115,9 +117,11 @@ def _check_exclusive(store: InstantStore, new: Task) -> None:
 
 def _check_ports(store: InstantStore) -> None:
     owners: dict[tuple[int, str], str] = {}
+    predecessors = [service for service in store.tables.all(Service) if service.handover]
     for service in store.tables.all(Service):
         # A service that is being removed releases its ports.
-        for port in () if service.is_removing else service.ports or ():
+        allocated = Exposure(ports=() if service.is_removing else service.ports or ())
+        for port in subtract(allocated, find_withheld(service, predecessors)).ports:
             assert port.published is not None, service
             key = (port.published, port.protocol.value)
             if port.mode is PortMode.INGRESS:

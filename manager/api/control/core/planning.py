@@ -87,7 +87,7 @@ def plan_stack(
         networks_created=response.networks_created,
         files_created=tuple(sorted(created)),
         retained=response.retained,
-        renamed=response.renamed,
+        handovers=response.handovers,
         path_notes=response.path_notes,
         backup_notes=response.backup_notes,
         data_notes=response.data_notes,

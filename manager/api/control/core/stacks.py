@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.base import StackId, pairs, replace
+from skep.domain.base import StackId, replace
 from skep.domain.checks.service import check_stack
 from skep.domain.fencing import with_default_fencing
 from skep.domain.messages.control import (
@@ -61,11 +61,11 @@ from skep.manager.workloads.stacks.core import (
     previews,
     project_mounts,
     removal,
-    renames,
-    stack_changes,
     stack_updates,
 )
 from skep.manager.workloads.stacks.core.abandoned import list_abandoned_data
+from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
+from skep.manager.workloads.stacks.core.handover.storage import reject_circular_handovers
 from skep.manager.workloads.stacks.core.host_paths import HostPathChecker
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 
@@ -123,9 +123,8 @@ def deploy_stack(
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     if not request.rollback:
-        renames.reject_circular_handovers(tx, request.spec)
-    renamed = renames.find_renames(tx, request.spec, orphans)
-    renamed = renames.apply_renames(tx, request.spec, renamed, removed)
+        reject_circular_handovers(tx, request.spec)
+    handovers = plan_deploy(tx, old, request.spec, removed)
     is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
     stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
     is_changed = stack is not old
@@ -162,7 +161,7 @@ def deploy_stack(
         retained_jobs=tuple(writer.retained_jobs),
         preview_notes=preview_notes,
         mounts=mounts,
-        renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
+        handovers=handovers,
     )
 
 
@@ -174,8 +173,6 @@ def _start_update(
     removed: tuple[str, ...],
 ) -> Stack:
     """Start the stack's update, and return the stack. For `before`, see `_ServiceWriter`."""
-    for spec in request.spec.services:
-        stack_changes.hand_over_ports(tx, spec, removed)
     stack = replace(stack, update=stack_updates.start_update(tx, stack, before, removed, request))
     tx.update(stack)
     return stack

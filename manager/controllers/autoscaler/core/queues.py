@@ -71,7 +71,7 @@ def list_sources(view: View, service: Service, watcher: Service | None) -> list[
 
 def is_suspended(view: View, service: Service) -> bool:
     """Return whether a user or an operation keeps the service's tasks from running."""
-    if service.is_stopped or service.is_removing or service.holds or service.successors:
+    if service.is_stopped or service.is_removing or service.holds or service.heirs:
         return True
     # A backup, move or restore would wait for a watcher that mounts its volume.
     storage = () if service.spec.replicas else storage_of(service.spec)

@@ -163,12 +163,19 @@ class AllocationIndex:
 
     def _change_service(self, old: Service | None, new: Service | None) -> None:
         for vip in () if old is None else old.vips:
-            self._release(vip.network_id, vip.address)
-            del self.vip_indexes[vip.index]
-        if new is not None:
-            for vip in new.vips:
-                self._hold_host(vip.network_id, vip.address, new.id)
-                _hold(self.vip_indexes, vip.index, f"{new.id} {vip.network_id}")
+            assert old is not None
+            # A handover moves a virtual IP in one commit, whose rows may come in any order.
+            if self.vip_indexes.get(vip.index) == f"{old.id} {vip.network_id}":
+                self._release(vip.network_id, vip.address)
+                del self.vip_indexes[vip.index]
+        for vip in () if new is None else new.vips:
+            assert new is not None
+            owner = self.owners_on(vip.network_id).get(vip.address)
+            if self.vip_indexes.get(vip.index) == f"{owner} {vip.network_id}":
+                self._release(vip.network_id, vip.address)
+                del self.vip_indexes[vip.index]
+            self._hold_host(vip.network_id, vip.address, new.id)
+            _hold(self.vip_indexes, vip.index, f"{new.id} {vip.network_id}")
         if new is not None and may_have_vips(new):
             self._with_vips[new.id] = self.unchecked_services[new.id] = None
         elif old is not None:

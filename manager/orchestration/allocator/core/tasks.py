@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import NetworkId, ServiceId, replace
+from skep.domain.rows.handovers import Exposure
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task
 from skep.domain.rows.problems import TaskReason
@@ -80,7 +81,8 @@ class TaskAllocator:
             if network is None:
                 return (), f"network {use.network} not found"
             networks.append(network)
-        if is_on_ingress(spec):
+        retained = Exposure() if service.handover is None else service.handover.retained
+        if is_on_ingress(spec) or retained.ports or retained.requests:
             ingress = find_ingress_network(view)
             if ingress is None:
                 return (), "the ingress network has not been created yet"

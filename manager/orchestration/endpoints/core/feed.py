@@ -34,6 +34,7 @@ from skep.domain.rows.positions import StatePosition
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.endpoints.core.handovers import with_handovers
 from skep.manager.orchestration.endpoints.core.node_view import EndpointIndex, NodeNetworks
 from skep.manager.orchestration.endpoints.core.projection import ServiceContext, project_service
 from skep.manager.orchestration.endpoints.core.sleep import with_sleep
@@ -101,14 +102,14 @@ class EndpointFeed:
         self._index = EndpointIndex()
         self._node_networks = NodeNetworks()
         self._down_nodes: set[NodeId] = set()
+        self._predecessors: dict[ServiceId, Service] = {}
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
         self.version = self.last_change = self._floor = version
         self._down_nodes = {row.id for row in view.all(Node) if row.state is NodeState.DOWN}
-        self._services = _Entries(
-            (row.id, _project(view, row, self._down_nodes)) for row in view.all(Service)
-        )
+        self._predecessors = {row.id: row for row in view.all(Service) if row.handover}
+        self._services = _Entries((row.id, self._project(view, row)) for row in view.all(Service))
         self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
         self._networks = _Entries(
             (row.id, _project_network(view, row)) for row in view.all(Network)
@@ -125,7 +126,7 @@ class EndpointFeed:
             is_changed |= self._apply_change(view, change, services)
         for service_id in services:
             service = view.get(Service, service_id)
-            projected = None if service is None else _project(view, service, self._down_nodes)
+            projected = None if service is None else self._project(view, service)
             if self._services.set(service_id, projected, version):
                 is_changed = True
                 self._index.set(service_id, projected)
@@ -156,7 +157,7 @@ class EndpointFeed:
                 old = change.old if isinstance(change.old, Task) else None
                 is_changed = self._node_networks.apply(old, new, self.version)
             case Service(id=service_id):
-                affected = (service_id,)
+                affected = (service_id, *self._track_handover(view, service_id))
             case Node(id=node_id):
                 node = view.get(Node, node_id)
                 node_entry = None if node is None else project_node(node)
@@ -174,6 +175,20 @@ class EndpointFeed:
                     affected = (s.id for s in view.all(Service) if _uses_network(s, name))
         services.update(dict.fromkeys(affected))
         return is_changed
+
+    def _track_handover(self, view: View, service_id: ServiceId) -> list[ServiceId]:
+        """Record a service's handover, and return its previous and current successors."""
+        old, new = self._predecessors.pop(service_id, None), view.get(Service, service_id)
+        if new is not None and new.handover is not None:
+            self._predecessors[service_id] = new
+        names = (item.name for row in (old, new) if row for item in row.list_successors())
+        return [row.id for name in names if (row := view.named(Service, name))]
+
+    def _project(self, view: View, service: Service) -> ServiceEndpoints | None:
+        projected = _project(view, service, self._down_nodes)
+        if projected is None or not self._predecessors:
+            return projected
+        return with_handovers(view, projected, service, self._predecessors.values())
 
     def changed_at(self, service_id: ServiceId) -> int:
         """Return the version of a service's last endpoint change.

@@ -49,7 +49,8 @@ def project_service(
     """
     context = context or ServiceContext()
     on_networks, routing = tuple(networks), routing_of(service.spec)
-    if not (service.is_removing or service.ports or on_networks or routing.labels):
+    is_leaving = service.is_removing or service.handover is not None
+    if not (is_leaving or service.ports or on_networks or routing.labels):
         return None
     placed = sorted((t for t in tasks if is_placed(t)), key=lambda t: t.id)
     budget = service.spec.disruption_budget

@@ -38,8 +38,11 @@ from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
 from skep.domain.system_memory import system_memory_bytes
 from skep.domain.volumes import has_storage
 
-HostPort = tuple[int, Protocol]
-"""The published number and protocol of a host-mode port."""
+HostPort = tuple[int, Protocol] | tuple[int, Protocol, ServiceId]
+"""The published number and protocol of a host-mode port.
+
+A port that is being handed over also names its service, so that it does not exclude the successor.
+"""
 
 
 class VolumeUse(Struct, frozen=True):

@@ -183,25 +183,28 @@ def place_as_replacement(
     loads: Mapping[NodeId, NodeLoad],
     requirements_of: RequirementsOf,
     places: VolumeLocations,
-    slot: Iterable[Task],
+    candidates: Iterable[Sequence[Task]],
 ) -> Placement:
-    """Place an unschedulable task on the node of another task in its slot, reusing its resources.
+    """Place an unschedulable task on the node of tasks that it replaces, reusing their resources.
 
-    The new task must not start until the old task has stopped. Both are counted until then, so that
-    no other task gets the resources that they share.
+    Each of the `candidates` is a group of tasks on one node. The new task must not start until they
+    have stopped. All are counted until then, so that no other task gets the shared resources.
     """
     task, requirements = placement.task, requirements_of(placement.task)
     if requirements is None or requirements.awaits_port or requirements.is_held:
         return placement
     requirements = places.restrict(requirements)
     allowed = loads if requirements.nodes is None else requirements.nodes
-    for old in slot:
-        load, old_requirements = loads.get(old.node_id or NodeId("")), requirements_of(old)
-        if load is None or old_requirements is None or load.node.id not in allowed:
+    for group in candidates:
+        load = loads.get(group[0].node_id or NodeId(""))
+        replaced = [old for task in group if (old := requirements_of(task)) is not None]
+        if load is None or not replaced or load.node.id not in allowed:
             continue
-        load.count(old_requirements, old, -1)
+        for old in replaced:
+            load.count(old, old.task, -1)
         is_fit = first_failed_filter(load, requirements) is None
-        load.count(old_requirements, old, 1)
+        for old in replaced:
+            load.add(old)
         if is_fit:
             load.add(requirements)
             volumes = places.take(requirements, load.node.id) if requirements.volumes else {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.ingress import survives_drain
@@ -114,6 +114,10 @@ class RequirementsReader:
                 numbers = allocated.get(key, set())
                 host_ports += [(number, port.protocol) for number in sorted(numbers)]
                 awaits_port |= not numbers
+        if service is not None and service.handover is not None:
+            # The netproxy holds the port, and switches it between the tasks on its node.
+            released = {(p.published, p.protocol) for p in service.handover.released.ports}
+            host_ports = [(p[0], p[1], service.id) if p in released else p for p in host_ports]
         networks = [self._view.named(Network, use.network) for use in spec.task.networks]
         is_encrypted = any(network and network.spec.is_encrypted for network in networks)
         requirements = TaskRequirements(
@@ -176,12 +180,12 @@ def is_pinned(view: View, requirements: TaskRequirements | None) -> bool:
 
 
 def has_capacity(
-    view: View, node_id: NodeId, task: Task, instead_of: ServiceId | None = None
+    view: View, node_id: NodeId, task: Task, instead_of: Collection[ServiceId] = ()
 ) -> bool:
     """Return whether a node could run a task in place of the other tasks in its slot.
 
-    Tasks of the service `instead_of` are also ignored. The orchestrator checks this before it stops
-    a serving task, because the successor is scheduled only afterward.
+    Tasks of the services `instead_of` are also ignored. The orchestrator checks this before it
+    stops a serving task, because the successor is scheduled only afterward.
     """
     return CapacityChecker(view, RequirementsReader(view), instead_of).has_capacity(node_id, task)
 
@@ -190,7 +194,7 @@ class CapacityChecker:
     """Evaluates `has_capacity` for many tasks against a fixed view, caching node loads."""
 
     def __init__(
-        self, view: View, reader: RequirementsReader, instead_of: ServiceId | None = None
+        self, view: View, reader: RequirementsReader, instead_of: Collection[ServiceId] = ()
     ) -> None:
         self._view = view
         self._reader = reader
@@ -225,7 +229,7 @@ class CapacityChecker:
         if node.id not in self._loads:
             self._loads |= loads_by_node({node.id: node})
             for task in self._view.tasks_of_node(node.id):
-                is_counted = not task.is_terminal and task.service_id != self._instead_of
+                is_counted = not task.is_terminal and task.service_id not in self._instead_of
                 if is_counted and (requirements := self._reader.without_storage(task)) is not None:
                     self._loads[node.id].add(requirements)
                     slot = node.id, task.service_id, task.run_slot

@@ -185,7 +185,7 @@ class StorageReader:
         if not storage.is_writable:
             return bool(other_services)
         users = (self._view.named(Service, name) for name in other_services)
-        return any(user is not None and not (user.is_removing or user.successors) for user in users)
+        return any(user is not None and not (user.is_removing or user.heirs) for user in users)
 
     def _stack_of(self, service: Service) -> list[ServiceSpec]:
         """Return the specs in the service's stack, including services waiting on dependencies."""

@@ -112,7 +112,9 @@ def _list_inherited_ports(view: View, stack: Stack, name: str) -> Iterator[Port]
             else:
                 ports.extend(spec.ports)
     for service in view.all(Service):
-        is_replaced = service.is_removing or name in service.successors
+        is_replaced = service.is_removing or any(
+            new.name == name for new in service.list_successors()
+        )
         if service.stack_id == stack.id and service.name != name and is_replaced:
             ports.extend(service.effective_ports)
     declared = {

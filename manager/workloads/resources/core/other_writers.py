@@ -134,7 +134,7 @@ class _Finder:
             keys = [("at", path) for path in (*places, *parents)] + [("below", places[0])]
             has_peer = False
             for other, theirs in (pair for key in keys for pair in self._index.get(key, ())):
-                if other.name == service.name or service.name in other.successors:
+                if other.name == service.name or service.name in other.heirs:
                     continue
                 is_peer = self._are_peers(service, other)
                 if is_peer and (has_peer or not _are_twins(service.spec, other.spec)):

@@ -90,7 +90,7 @@ def _list_other_writers(view: View, service: Service, names: set[str]) -> Iterat
     for other in view.all(Service):
         if other.id == service.id or not other.writers:
             continue
-        if service.name in other.successors:
+        if service.name in other.heirs:
             yield from other.writers
         elif relevant := [record for record in other.writers if record.storage in names]:
             mounted = () if other.is_removing else list_common_storage(other.spec)

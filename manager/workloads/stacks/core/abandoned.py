@@ -29,7 +29,7 @@ def list_abandoned_data(
             volumes.setdefault(name, []).append(volume)
     pruned = [row for name in removed if (row := view.named(Service, name)) is not None]
     by_target = {s.mount.target: row for row in pruned for s in writable_storage_of(row.spec)}
-    by_successor = {name: row for row in pruned for name in row.successors}
+    by_successor = {name: row for row in pruned for name in row.heirs}
     nodes, notes = tuple(view.all(Node)), list[str]()
     for spec in specs:
         targets = (by_target.get(mount.target) for mount in spec.task.run.mounts)

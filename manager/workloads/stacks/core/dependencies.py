@@ -20,6 +20,7 @@ from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text, join_text
 from skep.explain.state import problem_text
+from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
@@ -47,6 +48,11 @@ class DependencyChecker:
         self._now_ns = now_ns
         self._update = update
         self._optional = optional_dependencies(stack.spec.dependencies)
+        if self._optional:
+            # A deploy must not complete without a service that replaces another.
+            rows = (row for row in view.all(Service) if row.handover and row.stack_id == stack.id)
+            successors = {new.name for row in rows for new in row.list_successors()}
+            self._optional = self._optional - successors
         self._dependencies: dict[str, list[Dependency]] = {}
         self._dependents: dict[str, list[Dependency]] = {}
         for dependency in stack.spec.dependencies:
@@ -88,7 +94,24 @@ class DependencyChecker:
             if reason := self._unmet_reason(dependency):
                 # Otherwise, the earlier release would run again until the dependency is met.
                 return "" if is_release_ahead(self._view, self.specs[change.name]) else reason
+        service = self._view.named(Service, change.name)
+        if service is not None and service.handover and service.handover.delays_update:
+            names = join_names([new.name for new in service.handover.successors])
+            return f"waiting for {names} to take over"
         return ""
+
+    @property
+    def is_rollback(self) -> bool:
+        """Whether the update is an automatic rollback."""
+        return self._update.state.is_rollback
+
+    def is_ready(self, name: str) -> bool:
+        """Return whether a service is healthy with the spec that this update gives it."""
+        change, status = self._changes.get(name), self.service(name)
+        if status is None or status.service.is_removing or change is None:
+            return status is not None and self._is_healthy(status)
+        has_failed = not self.is_rollback and bool(self._failure_reason(change, status))
+        return self.is_done(change) and self._is_healthy(status) and not has_failed
 
     def is_done(self, change: ServiceChange) -> bool:
         """Return whether a service's change is finished, or no longer blocks other services."""
@@ -171,14 +194,15 @@ class DependencyChecker:
         failed until its deadline.
         """
         is_awaited = any(
-            dependency.is_required and self._is_waiting(dependency.service)
+            dependency.is_required and self.is_waiting(dependency.service)
             for dependency in self._dependents.get(change.name, ())
         )
         has_restarts = any(problem.restarts for problem in status.problems)
         is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
         return is_eligible and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
 
-    def _is_waiting(self, name: str) -> bool:
+    def is_waiting(self, name: str) -> bool:
+        """Return whether the update has yet to apply a service's change."""
         change = self._changes.get(name)
         return change is not None and change.is_waiting
 
@@ -313,7 +337,7 @@ class DependencyChecker:
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
             if status is None or status.phase is Phase.REMOVING:
-                if not self._is_waiting(dependency.on):
+                if not self.is_waiting(dependency.on):
                     return dependency.on, "it was removed"
                 continue
             if status.phase is Phase.GAVE_UP:

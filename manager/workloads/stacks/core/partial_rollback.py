@@ -35,6 +35,7 @@ from skep.manager.orchestration.orchestrator.core.downgrades import (
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.handover.steps import is_awaited
 from skep.manager.workloads.stacks.core.storage_history import StorageHistory
 
 _HAS_STORAGE = "it has writable storage, which that version may have changed"
@@ -187,6 +188,8 @@ def _retained_revision(
     service = view.named(Service, change.name)
     if service is None or service.is_removing:
         return None
+    if change.before is None and is_awaited(view, service):
+        return None  # It has had no clients, and the service that it would replace still runs.
     current = view.get(Revision, revision_id(service.id, service.revision))
     target = view.get(Revision, revision_id(service.id, change.before or 0))
     has_failed_before = base.partial is not None and change.name in base.partial.failed

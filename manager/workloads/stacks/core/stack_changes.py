@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 
 from skep.domain.base import ServiceId, replace
-from skep.domain.checks.service import ports_collide
 from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
-from skep.domain.spec.service import NAMESPACE, Port, Protocol, ServiceSpec
+from skep.domain.spec.service import NAMESPACE, ServiceSpec
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import R, Transaction
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.canary import check_release
-from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.other_writers import find_second_instance
 from skep.manager.workloads.resources.core.writers import find_writer_problem
 
@@ -62,7 +60,6 @@ def apply_change(
         spec = with_preserved_fields(spec, service.spec, stack.spec.preserve_replicas)
     elif any(existing.name == spec.name for existing in tx.all(Service)):
         return "a service with this name already exists outside this stack; choose another name"
-    hand_over_ports(tx, spec, stack.update.removed if stack.update is not None else ())
     if problem := find_conflict(tx, spec):
         return problem
     if service is None:
@@ -95,29 +92,6 @@ def _change_service(tx: Transaction, service: Service, spec: ServiceSpec) -> str
     return ""
 
 
-def hand_over_ports(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
-    """Immediately remove pruned services if `spec` takes over their published ports.
-
-    This happens, for example, when a service is renamed. Other pruned services are removed at the
-    end of the update. If `spec` also takes over their storage, they are removed once it is prepared
-    (see `hand_over`).
-    """
-    published: dict[tuple[int | None, Protocol], list[Port]] = {}
-    for port in spec.ports:
-        if port.published is not None:
-            published.setdefault((port.published, port.protocol), []).append(port)
-    for name in removed if published else ():
-        old = tx.named(Service, name)
-        if old is None or spec.name in old.successors:
-            continue
-        if any(
-            ports_collide(port, held)
-            for held in old.effective_ports
-            for port in published.get((held.published, held.protocol), ())
-        ):
-            mark_removed(tx, old)
-
-
 def find_conflict(view: Transaction, spec: ServiceSpec) -> str:
     """Return why a spec can no longer be applied, or "" if it can."""
     leaving = _services_releasing_ports(view, spec)
@@ -129,4 +103,8 @@ def find_conflict(view: Transaction, spec: ServiceSpec) -> str:
 
 def _services_releasing_ports(view: View, spec: ServiceSpec) -> list[str]:
     """Return the names of the services that are releasing their ports for a spec to take over."""
-    return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]
+    return [
+        old.name
+        for old in view.all(Service)
+        if any(new.name == spec.name for new in old.list_successors())
+    ]

@@ -23,7 +23,13 @@ from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import add_revision, record_failure
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.renames import settle_owners
+from skep.manager.workloads.stacks.core.handover import plan as handover_plan
+from skep.manager.workloads.stacks.core.handover.steps import (
+    advance_handovers,
+    finish_handovers,
+    is_awaited,
+    retire,
+)
 from skep.manager.workloads.stacks.core.stack_changes import NewId, apply_change
 
 
@@ -56,11 +62,15 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
     """Roll a failed update back, except for services that must stay on their new version."""
     name, cause = update.failed, f"because {update.failed} failed: " + update.reason
     plan = partial_rollback.plan_rollback(tx, stack, update, base)
-    for superseded in plan.superseded:
-        if (service := tx.named(Service, superseded)) is not None:
-            mark_removed(tx, service)
     partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
-    if partial is not None and _restores_nothing(tx, update, plan):
+    # The restored spec could not say that another service keeps serving for a retained one.
+    is_blocked = any(
+        is_awaited(tx, row) for kept in plan.retained if (row := tx.named(Service, kept))
+    )
+    for superseded in () if is_blocked else plan.superseded:
+        if (service := tx.named(Service, superseded)) is not None:
+            retire(tx, service)
+    if partial is not None and (is_blocked or _restores_nothing(tx, update, plan)):
         message = "paused " + cause + "; " + partial.message
         update = replace(update, state=UpdateState.PAUSED, message=message, partial=partial)
         tx.update(replace(stack, update=update))
@@ -68,12 +78,15 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         return
     message = _describe_rollback(update)
     counts = _find_counts_to_restore(tx, stack, update)
+    created = {change.name for change in update.services if change.before is None}
+    serving = handover_plan.plan_rollback(tx, stack, plan.spec, created - plan.retained.keys())
     # Waiting services may have been changed by an earlier update that this one superseded.
     rolled_back = (
         _retain(tx, change, plan.retained[change.name], name, message)
         if change.name in plan.retained
         else _roll_back_service(tx, change, name, message)
         for change in update.services
+        if change.name not in serving
     )
     changes = tuple(change for change in rolled_back if change is not None)
     for scaled, count in counts.items():
@@ -193,6 +206,7 @@ def continue_rollback(
 ) -> int | None:
     """Advance a rollback, and return the time at which to check it again."""
     checker = DependencyChecker(tx, stack, update, tx.now_ns)
+    advance_handovers(tx, stack, checker)
     changes: list[ServiceChange] = []
     for change in update.services:
         service = tx.named(Service, change.name)
@@ -214,9 +228,9 @@ def continue_rollback(
         changed = replace(changed, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=tx.now_ns)
         stack = replace(stack, update=changed, complete_revision=stack.revision)
         tx.update(stack)
+        finish_handovers(tx, stack)
         prune_networks(tx, stack, stack.spec)
         collect_files(tx, stack)
-        settle_owners(tx, stack)
         return None
     stuck = {change.name: why for change in changes if (why := checker.stuck_reason(change))}
     for name, why in stuck.items():

@@ -23,15 +23,18 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images, revisions
 from skep.manager.orchestration.services.canary_status import revision_to_restore
-from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import collect_files
 from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.handover.steps import (
+    advance_handovers,
+    finish_handovers,
+    retire,
+)
 from skep.manager.workloads.stacks.core.release_watch import start_watch
-from skep.manager.workloads.stacks.core.renames import hand_over, has_never_started, settle_owners
-from skep.manager.workloads.stacks.core.stack_changes import NewId, apply_change, hand_over_ports
+from skep.manager.workloads.stacks.core.stack_changes import NewId, apply_change
 from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
 
 # Maximum number of services updated per step, because a step blocks the leader. The step's own
@@ -187,7 +190,7 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
 
 
 def hold_back(tx: Transaction, stack: Stack) -> Stack:
-    """Revert a deploy's writes to the services that must wait for their dependencies."""
+    """Revert a deploy's writes to the services that must wait for dependencies or successors."""
     update = stack.update
     if update is None or update.state is not UpdateState.UPDATING:
         return stack
@@ -212,24 +215,13 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
             assert service is not None, change
             tx.discard_write(Service, service.id)
             tx.discard_write(Revision, revision_id(service.id, service.revision))
+            if (row := tx.get(Service, service.id)) and row.handover != service.handover:
+                tx.update(replace(row, handover=service.handover))
             changes[change.name] = change
         update = replace(update, services=tuple(changes.values()))
         checker = DependencyChecker(tx, stack, update, tx.now_ns)
-    # The stable revision of a canary may need the pruned services until the promotion.
-    has_canary = any((row := tx.named(Service, name)) and row.canary for name in changes)
-    if update is stack.update and not has_canary:
+    if update is stack.update:
         return stack
-    # Pruned services keep their ports until the services that take them over can start.
-    for name in update.removed:
-        pruned = tx.named(Service, name)
-        # The successor of a reverted rename must stay removed, or it would start now.
-        if pruned is not None and not (pruned.is_removing and has_never_started(tx, pruned)):
-            tx.discard_write(Service, pruned.id)
-            if pruned.successors:
-                tx.update(replace(pruned, is_removing=False))
-    for change in changes.values():
-        if not change.is_waiting and change.name in checker.specs:
-            hand_over_ports(tx, checker.specs[change.name], update.removed)
     stack = replace(stack, update=update)
     tx.update(stack)
     return stack
@@ -251,6 +243,7 @@ def _continue_update(
     tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
 ) -> int | None:
     checker = DependencyChecker(tx, stack, update, tx.now_ns)
+    advance_handovers(tx, stack, checker)
     if failure := checker.failure():
         fail_update(tx, stack, update, *failure)
         return None
@@ -272,7 +265,6 @@ def _continue_update(
                 released += 1
         changes.append(change)
     changed = replace(update, services=tuple(changes))
-    hand_over(tx, changed)
     if all(map(checker.is_done, changes)):
         complete(tx, replace(stack, update=changed))
         return None
@@ -291,7 +283,7 @@ def complete(tx: Transaction, stack: Stack) -> None:
     for name in update.removed:
         service = tx.named(Service, name)
         if service is not None and service.stack_id == stack.id:
-            mark_removed(tx, service)
+            retire(tx, service)
     update = replace(
         update,
         state=UpdateState.COMPLETED,
@@ -304,10 +296,10 @@ def complete(tx: Transaction, stack: Stack) -> None:
     watch = start_watch(tx, stack, update)
     stack = replace(stack, update=update, complete_revision=stack.revision, watch=watch)
     tx.update(stack)
+    finish_handovers(tx, stack)
     if update.prune:
         prune_networks(tx, stack, stack.spec)
     rows = ((spec, tx.named(Service, spec.name)) for spec in stack.spec.services)
     running = (spec for spec, row in rows if row and is_same_release(row.spec, spec))
     failed_images.clear_failed(tx, stack.name, running)
     collect_files(tx, stack)
-    settle_owners(tx, stack)

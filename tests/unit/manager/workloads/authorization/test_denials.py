@@ -15,6 +15,7 @@ from skep.domain.messages.files import CreateVolumeRequest, SecretView
 from skep.domain.messages.history import Annotation
 from skep.domain.options.option import with_value
 from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
+from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.objects import Cluster, ProcessPolicy
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
@@ -154,7 +155,7 @@ def test_target_outside_the_scope_is_denied(method: str, message: object, reason
     ("stack", "fields", "is_inherited"),
     [
         ("shop", {"is_removing": True}, True),
-        ("shop", {"successors": ("shop_web",)}, True),
+        ("shop", {"handover": ServiceHandover(successors=(Successor(name="shop_web"),))}, True),
         ("shop", {}, False),
         ("bank", {"is_removing": True}, False),
     ],

@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.objects import AnonymousMount, LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
@@ -25,7 +26,10 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core import partial_rollback, removal, renames, stack_updates
+from skep.manager.workloads.stacks.core import partial_rollback, removal, stack_updates
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.handover import storage as renames
+from skep.manager.workloads.stacks.core.handover.steps import advance_handovers
 from skep.manager.workloads.stacks.core.previews import isolation, lifecycle
 from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
 from tests.unit.manager.build import node, task
@@ -85,6 +89,11 @@ def make_places(*places: tuple[str, int, str]) -> dict[str, Any]:
             for name, slot, node_id in places
         ),
     }
+
+
+def renamed_to(*names: str) -> ServiceHandover:
+    heirs = tuple(Successor(name=name, is_heir=True, is_stop_first=True) for name in names)
+    return ServiceHandover(successors=heirs, is_pruned=True)
 
 
 def list_places(volume: Volume) -> set[tuple[str, int, str]]:
@@ -147,7 +156,7 @@ def test_anonymous_volume_follows_a_rename_to_another_image(
 def test_existing_service_can_be_a_successor(
     current: ServiceSpec, successors: tuple[str, ...], is_rename: bool
 ) -> None:
-    old = make_service(OLD, successors=successors)
+    old = make_service(OLD, handover=renamed_to(*successors))
     tx = begin(make_stack(), old, make_service(current))
     matches = renames.find_renames(tx, StackSpec(name="shop", services=(NEW,)), (old,))
     assert bool(matches) is is_rename
@@ -173,8 +182,9 @@ def test_old_service_runs_until_its_successor_is_prepared(
     state: TaskState, desired: DesiredState, is_handed_over: bool
 ) -> None:
     successor = task("t", state, desired, service_id=ServiceId("new"), node_id=NodeId("n1"))
-    tx = begin(make_service(OLD, successors=("new",)), make_service(NEW), successor)
-    renames.hand_over(tx, replace(UPDATE, removed=("old",)))
+    tx = begin(make_service(OLD, handover=renamed_to("new")), make_service(NEW), successor)
+    stack = replace(make_stack(), spec=StackSpec(name="shop", services=(NEW,)))
+    advance_handovers(tx, stack, DependencyChecker(tx, stack, UPDATE, tx.now_ns))
     assert is_removing(tx, "old") is is_handed_over
 
 
@@ -308,7 +318,9 @@ def test_named_storage_decides_who_inherits_an_anonymous_volume() -> None:
 def test_scaled_up_service_inherits_only_from_a_scaled_or_renamed_service(
     replicas: int, successors: tuple[str, ...], inherits: bool
 ) -> None:
-    old = make_service(make_spec("old", make_mount(""), replicas=replicas), successors=successors)
+    old = make_service(
+        make_spec("old", make_mount(""), replicas=replicas), handover=renamed_to(*successors)
+    )
     new = make_spec("new", make_mount(""), replicas=2)
     tx = begin(
         make_stack(),

@@ -1,23 +1,21 @@
-"""Handles service renames: deploys that remove a service and assign its storage to a new service.
+"""Finds the successors that inherit a service's storage, and passes its volumes on to them.
 
-Both services would write to that storage, so the deploy is rejected unless it prunes the old
-service. The new service then becomes its successor, as in a stop-first update: it is scheduled
-where the data is stored. The old service runs until the new one is prepared, and the new one starts
-when the old one has exited (`skep.manager.orchestration.volumes.writers`).
+A deploy that drops a service and assigns its storage to another one is a rename. Both would write
+to that storage, so it is rejected unless it prunes the old service. The new service is its heir: it
+is scheduled where the data is stored, and starts when the old one has exited
+(`skep.manager.orchestration.volumes.writers`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
-from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.imagename import parse_image
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec
 from skep.domain.storage import (
     is_anonymous,
     is_single_replica,
@@ -31,7 +29,6 @@ from skep.domain.storage import (
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.core.requirements import has_capacity
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 from skep.manager.workloads.resources.core.checks import mark_removed
 
@@ -73,8 +70,8 @@ def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> li
 
 def apply_renames(
     tx: Transaction, stack: StackSpec, renames: Sequence[Rename], pruned: Collection[str]
-) -> list[Rename]:
-    """Make each new service the successor of the old one, and return the applied renames.
+) -> dict[str, tuple[str, ...]]:
+    """Pass volumes on to the new services, and return the heirs of each affected service by name.
 
     `pruned` lists the names of the services that the deploy removes.
 
@@ -94,11 +91,7 @@ def apply_renames(
     successors = {name: _undo_rename(tx, stack, name, pruned) for name in affected}
     for rename in applied:
         successors[rename.old.name] = (*successors.get(rename.old.name, ()), rename.new.name)
-    for name, names in successors.items():
-        service = tx.named(Service, name)
-        if service is not None and service.successors != names:
-            tx.update(replace(service, successors=names))
-    return applied
+    return successors
 
 
 def _undo_rename(
@@ -112,7 +105,7 @@ def _undo_rename(
     old = tx.named(Service, name)
     declared = {spec.name for spec in stack.services}
     waiting = []
-    for successor in () if old is None else old.successors:
+    for successor in () if old is None else old.heirs:
         new = tx.named(Service, successor)
         if new is None or new.is_removing or successor in declared:
             continue
@@ -123,12 +116,32 @@ def _undo_rename(
     return tuple(waiting)
 
 
-def has_never_started(view: View, service: Service) -> bool:
-    """Return whether a service should have tasks but none has been allowed to start."""
-    return _should_have_tasks(service) and all(
-        task.healthy_at_ns is None and task.desired_state is not DesiredState.RUNNING
-        for task in view.tasks_of_service(service.id)
+def may_give_up_storage(old: Service, target: ServiceSpec | None) -> bool:
+    """Return whether a service stays in its stack, and its next spec has other storage."""
+    if target is None or target.task.run.mounts == old.spec.task.run.mounts:
+        return False
+    return bool(writable_storage_of(old.spec))
+
+
+def takes_storage(
+    view: View, new: ServiceSpec, old: Service, specs: Mapping[str, ServiceSpec]
+) -> bool:
+    """Return whether `new` becomes the writer of storage that the next spec of `old` gives up."""
+    if new.mode.is_job or write_same_storage(specs[old.name], new):
+        return False
+    is_unfinished = any(
+        item.name == new.name and item.is_stop_first for item in old.list_successors()
     )
+    return write_same_storage(new, old.spec) if is_unfinished else _takes_over(view, new, old.spec)
+
+
+def is_same_application(new: ServiceSpec, old: ServiceSpec) -> bool:
+    """Return whether two long-running services have the same image repository or executable."""
+    if new.mode.is_job or old.mode.is_job:
+        return False
+    if new.task.engine == PROCESS:
+        return new.task.run.command[:1] == old.task.run.command[:1]
+    return _has_same_repository(new, old)
 
 
 def reject_circular_handovers(view: View, stack: StackSpec) -> None:
@@ -151,23 +164,6 @@ def reject_circular_handovers(view: View, stack: StackSpec) -> None:
                     f"service {taker.name!r} takes over storage from {giver.name!r}, which depends "
                     "on it and would keep writing until then; deploy once without that dependency"
                 )
-
-
-def hand_over(tx: Transaction, update: StackUpdate) -> None:
-    """Remove an update's pruned services once their successors are ready to take over."""
-    inactive = {*update.removed, *(change.name for change in update.services if change.is_waiting)}
-    for name in update.removed:
-        old = tx.named(Service, name)
-        if old is None or old.is_removing:
-            continue
-        rows = (
-            tx.named(Service, successor)
-            for successor in old.successors
-            if successor not in inactive
-        )
-        successors = [new for new in rows if new is not None]
-        if successors and all(_is_prepared(tx, new, old) for new in successors):
-            mark_removed(tx, old)
 
 
 def settle_owners(tx: Transaction, stack: Stack) -> None:
@@ -213,38 +209,11 @@ def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
     return write_same_storage(new, old) and not is_shared
 
 
-def _is_prepared(view: View, new: Service, old: Service) -> bool:
-    """Return whether a successor is ready to take over.
-
-    A successor without replicas or active runs has nothing to prepare.
-    """
-    if not _should_have_tasks(new) or (new.job is not None and not new.job.active):
-        return True
-    tasks = (task for task in view.tasks_of_service(new.id) if task.revision == new.task_revision)
-    return any(task.is_wanted and _can_take_over(view, task, old) for task in tasks)
-
-
-def _can_take_over(view: View, task: Task, old: Service) -> bool:
-    """Return whether a task is waiting only for the old service to exit or free its resources.
-
-    With an explicit start-first order, the task does not wait and must be running.
-    """
-    if task.node_id is not None or not task.status.error:
-        is_held = task.desired_state is DesiredState.READY
-        return task.status.state is TaskState.READY if is_held else task.status.is_available
-    nodes = {
-        old_task.node_id for old_task in view.tasks_of_service(old.id) if not old_task.is_terminal
-    }
-    return any(
-        has_capacity(view, node, task, instead_of=old.id) for node in nodes if node is not None
-    )
-
-
 def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
     """Return whether a service could be the successor of `old`, as opposed to an existing peer."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
-    is_new = view.named(Service, new.name) is None or new.name in old.successors
+    is_new = view.named(Service, new.name) is None or new.name in old.heirs
     return is_new or _takes_over(view, new, old.spec)
 
 
@@ -252,10 +221,6 @@ def _may_write(service: Service) -> bool:
     """Return whether a service could start tasks without another deploy, even if scaled to zero."""
     job = service.job
     return job is None or service.spec.schedule is not None or bool(job.active)
-
-
-def _should_have_tasks(service: Service) -> bool:
-    return _may_write(service) and service.spec.replicas > 0
 
 
 def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
@@ -306,9 +271,9 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
         return False
     # A service that was scaled up still has the volumes of its single replica. One that is being
     # renamed has already passed them on, and its successor may have been scaled up.
-    if is_single_replica(old.spec) and not is_single_replica(new) and not old.successors:
+    if is_single_replica(old.spec) and not is_single_replica(new) and not old.heirs:
         return False
-    if view.named(Service, new.name) is not None and new.name not in old.successors:
+    if view.named(Service, new.name) is not None and new.name not in old.heirs:
         return False
     is_similar = _has_same_target(new, volumes) or _has_same_repository(new, old.spec)
     return is_similar or _previously_owned(new, volumes)
@@ -318,7 +283,7 @@ def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple
     """Return a sort key for the similarity of two services, with the strongest criteria first."""
     run, old_run = new.task.run, old.spec.task.run
     return (
-        new.name in old.successors,
+        new.name in old.heirs,
         _previously_owned(new, volumes),
         write_same_storage(old.spec, new),
         _has_same_repository(new, old.spec),

@@ -1,0 +1,290 @@
+"""Determines the handovers of a deploy or rollback. Call it before any new spec is written."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import replace
+from skep.domain.checks.service import ports_overlap
+from skep.domain.claims import ALL_HOSTS, host_of
+from skep.domain.exposure import combine, find_served, get_declared, subtract
+from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.routing import routing_of
+from skep.domain.spec.rules import Claim
+from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
+from skep.domain.updates import can_overlap, compete_for_node
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.stacks.core.handover import storage
+
+
+def plan_deploy(
+    tx: Transaction, stack: Stack | None, spec: StackSpec, pruned: Collection[str]
+) -> tuple[PlannedHandover, ...]:
+    """Record the handovers of a deploy that prunes the named services, and return them.
+
+    Raises:
+        CallError: A successor would share storage with its predecessor, or is ambiguous.
+    """
+    services = _list_services(tx, stack)
+    declared = {item.name for item in spec.services}
+    dropped = [service for service in services if service.name not in declared]
+    heirs = storage.apply_renames(tx, spec, storage.find_renames(tx, spec, dropped), pruned)
+    # Undoing a rename removes its successor.
+    planner = _Planner(tx, _list_services(tx, stack), spec, pruned, heirs)
+    handovers = _with_delays(spec, planner.plan())
+    _write(tx, planner.services, handovers)
+    return tuple(
+        PlannedHandover(
+            predecessor=name,
+            successor=new.name,
+            gains=new.gains,
+            has_storage=new.is_heir or (new.is_stop_first and not handover.is_pruned),
+            is_stop_first=new.is_stop_first,
+        )
+        for name, handover in handovers.items()
+        for new in handover.successors
+        if new.name in declared
+    )
+
+
+def plan_rollback(
+    tx: Transaction, stack: Stack, spec: StackSpec, pruned: Collection[str]
+) -> set[str]:
+    """Record the handovers of an automatic rollback to `spec`.
+
+    A rollback applies all specs at once, and never waits to stop a service.
+
+    Returns:
+        The `pruned` services that must keep serving until their successors are ready.
+    """
+    services = _list_services(tx, stack)
+    planned = _Planner(tx, services, spec, pruned, {}).plan()
+    handovers = {}
+    for service in services:
+        handover = planned.get(service.name, ServiceHandover())
+        if service.name in pruned:
+            if not handover.successors or any(new.is_stop_first for new in handover.successors):
+                continue
+        else:
+            # An abandoned heir must not start alongside the service that is restored.
+            heirs = (new for new in handover.successors if new.is_heir)
+            others = (new for new in handover.successors if not new.gains.is_empty)
+            kept = {new.name: new for new in (*others, *heirs)}
+            handover = replace(handover, successors=tuple(kept.values()))
+        handovers[service.name] = handover
+    _write(tx, services, handovers)
+    return handovers.keys() & set(pruned)
+
+
+def _list_services(tx: Transaction, stack: Stack | None) -> list[Service]:
+    rows = () if stack is None else (row for row in tx.all(Service) if row.stack_id == stack.id)
+    return [row for row in rows if not row.is_removing]
+
+
+def _write(
+    tx: Transaction, services: Sequence[Service], handovers: Mapping[str, ServiceHandover]
+) -> None:
+    for service in services:
+        handover = handovers.get(service.name)
+        handover = None if handover == ServiceHandover() else handover
+        if handover != service.handover:
+            tx.update(replace(service, handover=handover))
+
+
+@dataclass(frozen=True)
+class _Candidate:
+    """A service of the new spec that may be a successor."""
+
+    spec: ServiceSpec
+    declared: Exposure
+    missing: Exposure
+    """What it declares, but does not serve yet."""
+    is_new: bool
+
+
+class _Planner:
+    """Compares what a stack's services serve with what their new specs declare."""
+
+    def __init__(
+        self,
+        tx: Transaction,
+        services: Sequence[Service],
+        spec: StackSpec,
+        pruned: Collection[str],
+        heirs: Mapping[str, tuple[str, ...]],
+    ) -> None:
+        self.services = services
+        self._tx, self._pruned, self._heirs = tx, pruned, heirs
+        self._specs = {item.name: item for item in spec.services}
+        predecessors = [service for service in services if service.handover]
+        self._served = {service.name: find_served(service, predecessors) for service in services}
+        current = {service.name: service.spec for service in services}
+        unfinished = {new.name for old in predecessors for new in old.list_successors()}
+        self._candidates = []
+        for item in spec.services:
+            declared = get_declared(item)
+            missing = subtract(declared, self._served.get(item.name, Exposure()))
+            is_new = item.name not in current or item.name in unfinished
+            if is_new or not missing.is_empty or item != current[item.name]:
+                self._candidates.append(_Candidate(item, declared, missing, is_new))
+
+    def plan(self) -> dict[str, ServiceHandover]:
+        """Return the handover of each service that has one, by name."""
+        handovers = ((service.name, self._plan_service(service)) for service in self.services)
+        return {name: handover for name, handover in handovers if handover is not None}
+
+    def _plan_service(self, old: Service) -> ServiceHandover | None:
+        is_pruned, served = old.name in self._pruned, self._served[old.name]
+        target = Exposure() if is_pruned else get_declared(self._specs.get(old.name, old.spec))
+        lost = subtract(served, target)
+        withheld = subtract(subtract(get_declared(old.spec), served), target)
+        successors, released = [], []
+        heirs = self._heirs.get(old.name, old.heirs)
+        gives_storage = storage.may_give_up_storage(old, self._specs.get(old.name))
+        is_relevant = is_pruned or gives_storage or heirs or served.requests or not lost.is_empty
+        for new in self._candidates if is_relevant else ():
+            if new.spec.name == old.name:
+                continue
+            # A new route may take some of the requests from a route that remains.
+            gains = _select(new.missing, replace(lost, requests=served.requests))
+            taken = _select(lost, new.declared)
+            if gains.is_empty:
+                taken = Exposure(requests=taken.requests)
+            successor = Successor(name=new.spec.name, gains=gains, is_heir=new.spec.name in heirs)
+            takes_storage = successor.is_heir or (
+                gives_storage and storage.takes_storage(self._tx, new.spec, old, self._specs)
+            )
+            if takes_storage or not (gains.is_empty and taken.is_empty) or self._replaces(old, new):
+                is_stop_first = self._is_stop_first(old, new.spec, takes_storage=takes_storage)
+                successors.append(replace(successor, is_stop_first=is_stop_first))
+                released.append(taken)
+        names = {new.name for new in successors}
+        successors += (Successor(name=name, is_heir=True) for name in heirs if name not in names)
+        if not successors and withheld.is_empty:
+            return None
+        handover = ServiceHandover(
+            successors=tuple(successors),
+            released=combine(released),
+            withheld=withheld,
+            is_pruned=is_pruned,
+            delays_update=self._may_delay(old, successors),
+        )
+        return _with_routes(handover, old)
+
+    def _replaces(self, old: Service, new: _Candidate) -> bool:
+        """Return whether a new service needs the host network or devices of a pruned one."""
+        return (
+            old.name in self._pruned
+            and new.is_new
+            and storage.is_same_application(new.spec, old.spec)
+            and compete_for_node(old.spec, new.spec, self._tx.all(Node))
+        )
+
+    def _is_stop_first(self, old: Service, new: ServiceSpec, *, takes_storage: bool) -> bool:
+        if takes_storage:
+            return new.update.order is not UpdateOrder.START_FIRST
+        tasks = self._tx.tasks_of_service(old.id)
+        return old.name in self._pruned and not can_overlap(
+            old.spec, new, tasks, self._tx.all(Node)
+        )
+
+    def _may_delay(self, old: Service, successors: Sequence[Successor]) -> bool:
+        """Return whether the successors can get ready while a service keeps its previous spec."""
+        specs = [(self._specs.get(new.name), new) for new in successors]
+        needed = [
+            (spec, new)
+            for spec, new in specs
+            if spec is not None and (new.is_stop_first or not new.gains.is_empty)
+        ]
+        return (
+            bool(needed)
+            and old.name in self._specs
+            and not any(
+                compete_for_node(old.spec, spec, self._tx.all(Node))
+                for spec, new in needed
+                if not new.is_stop_first
+            )
+        )
+
+
+def _select(part: Exposure, other: Exposure) -> Exposure:
+    """Return the items of `part` that may receive the same traffic as an item of `other`."""
+    if part.is_empty or other.is_empty:
+        return Exposure()
+    hosts, aliases = set(map(host_of, other.requests)), set(other.aliases)
+    by_number = {(port.published, port.protocol): port for port in other.ports}
+    return Exposure(
+        ports=tuple(
+            port
+            for port in part.ports
+            if (same := by_number.get((port.published, port.protocol)))
+            if ports_overlap(port, same) or port.host_ip in (item.host_ip for item in other.ports)
+        ),
+        requests=tuple(
+            key
+            for key in (part.requests if hosts else ())
+            if ALL_HOSTS in hosts or host_of(key) in hosts or host_of(key) == ALL_HOSTS
+        ),
+        aliases=tuple(alias for alias in part.aliases if alias in aliases),
+    )
+
+
+def _with_routes(handover: ServiceHandover, old: Service) -> ServiceHandover:
+    """Add the definitions of the released routes, which the service's next spec does not have."""
+    requests, earlier = handover.released.requests, old.handover or ServiceHandover()
+    if not requests:
+        return handover
+    routing = routing_of(old.spec)
+    labels, routed = routing.labels, routing.ports
+    if not subtract(Exposure(requests=requests), get_declared(old.spec)).is_empty:
+        labels, routed = earlier.router_labels, earlier.routed
+    since_ns = {claim.requests: claim.since_ns for claim in (*earlier.claims, *old.claims)}
+    claims = (
+        Claim(requests=key, since_ns=since_ns.get(key, old.created_at_ns)) for key in requests
+    )
+    return replace(handover, claims=tuple(claims), router_labels=labels, routed=routed)
+
+
+_Step = tuple[str, str]
+"""A service's name, and either `_APPLIED` or `_READY`."""
+_APPLIED, _READY = "applied", "ready"
+
+
+def _with_delays(
+    spec: StackSpec, handovers: Mapping[str, ServiceHandover]
+) -> dict[str, ServiceHandover]:
+    """Clear `delays_update` wherever the successors would in turn wait for the update."""
+    waits: dict[_Step, list[_Step]] = {}
+    for dependency in spec.dependencies:
+        waits.setdefault((dependency.service, _APPLIED), []).append((dependency.on, _READY))
+    for name, handover in handovers.items():
+        for new in handover.successors:
+            if new.is_stop_first:
+                waits.setdefault((new.name, _READY), []).append((name, _APPLIED))
+    result = dict(handovers)
+    for name, handover in handovers.items():
+        if not handover.delays_update:
+            continue
+        stage = _APPLIED if any(new.is_stop_first for new in handover.successors) else _READY
+        needed = [(new.name, stage) for new in handover.successors]
+        if (name, _APPLIED) in _list_prerequisites(waits, needed):
+            result[name] = replace(handover, delays_update=False)
+        else:
+            waits.setdefault((name, _APPLIED), []).extend(needed)
+    return result
+
+
+def _list_prerequisites(
+    waits: Mapping[_Step, Sequence[_Step]], steps: Sequence[_Step]
+) -> Iterator[_Step]:
+    pending, seen = list(steps), set(steps)
+    for step in pending:
+        yield step
+        for earlier in (*waits.get(step, ()), (step[0], _APPLIED)):
+            if earlier not in seen:
+                seen.add(earlier)
+                pending.append(earlier)

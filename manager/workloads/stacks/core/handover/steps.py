@@ -1,0 +1,245 @@
+"""Carries out the handovers of a stack's update or rollback."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from skep.domain.base import replace
+from skep.domain.exposure import get_declared
+from skep.domain.messages.endpoints import is_serving
+from skep.domain.rows.handovers import ServiceHandover, Successor
+from skep.domain.rows.objects import Network, Service, Task
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.scheduler.core.requirements import has_capacity
+from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.handover import storage
+
+# Per service and network. Each rename adds the address that clients may have resolved before it.
+VIPS_LIMIT = 8
+
+
+def advance_handovers(tx: Transaction, stack: Stack, checker: DependencyChecker) -> None:
+    """Take the next step of each of a stack's handovers."""
+    predecessors = _list_predecessors(tx, stack)
+    crowded = _find_crowded(tx, predecessors)
+    for name in [old.name for old in predecessors]:
+        # An earlier step may have written to the row, because it is also a successor.
+        old = tx.named(Service, name)
+        assert old is not None, name
+        _advance(tx, old, checker, crowded)
+        checker.invalidate(name)
+    for task in (task for tasks in crowded.values() for task in tasks):
+        # Its replacement is only prepared, and may therefore use the predecessor's resources.
+        if not checker.is_rollback and _is_stop_first(tx, predecessors, task.service_name):
+            tx.update(replace(task, desired_state=DesiredState.REMOVE))
+
+
+def finish_handovers(tx: Transaction, stack: Stack) -> None:
+    """End a stack's handovers, because its update or rollback has completed."""
+    declared = {spec.name for spec in stack.spec.services}
+    for name in [old.name for old in _list_predecessors(tx, stack)]:
+        old = tx.named(Service, name)
+        assert old is not None, name
+        assert old.handover is not None, name
+        if old.handover.is_pruned and name not in declared:
+            retire(tx, old)
+            continue
+        _pass_on_claims(tx, old)
+        rows = (tx.named(Service, heir) for heir in old.heirs if heir not in declared)
+        # The heir of a reverted rename must not start for as long as it exists.
+        heirs = tuple(Successor(name=row.name, is_heir=True) for row in rows if row is not None)
+        handover = ServiceHandover(successors=heirs) if heirs else None
+        if handover != old.handover:
+            tx.update(replace(old, handover=handover))
+    storage.settle_owners(tx, stack)
+
+
+def retire(tx: Transaction, old: Service) -> None:
+    """Remove a pruned service. Its successors get everything that it still has."""
+    if old.is_removing:
+        return
+    _pass_on_claims(tx, old)
+    mark_removed(tx, _pass_on_vips(tx, old))
+
+
+def is_awaited(view: View, service: Service) -> bool:
+    """Return whether another service still serves what this one is meant to take over."""
+    return any(
+        new.name == service.name and not (new.is_heir or new.is_stop_first or new.gains.is_empty)
+        for old in view.all(Service)
+        if old.handover and old.stack_id == service.stack_id
+        if not (old.is_removing or old.handover.is_switched)
+        for new in old.handover.successors
+    )
+
+
+def _list_predecessors(view: View, stack: Stack) -> list[Service]:
+    rows = (row for row in view.all(Service) if row.handover and row.stack_id == stack.id)
+    return [row for row in rows if not row.is_removing]
+
+
+def _advance(
+    tx: Transaction, old: Service, checker: DependencyChecker, crowded: dict[str, list[Task]]
+) -> None:
+    handover = old.handover
+    assert handover is not None, old.name
+    successors = [new for new in handover.successors if new.name in checker.specs]
+    if not successors:
+        return
+    is_crowded = any(new.name in crowded for new in successors)
+    if is_crowded and handover.is_pruned and not checker.is_rollback:
+        changed = (
+            replace(new, is_stop_first=True) if new.name in crowded else new
+            for new in handover.successors
+        )
+        tx.update(replace(old, handover=replace(handover, successors=tuple(changed))))
+        return
+    is_stop_first = any(new.is_stop_first for new in successors)
+    is_switched = _should_switch(tx, old, successors, checker)
+    may_stop = is_crowded or (
+        _are_prepared(tx, successors, checker) if is_stop_first else is_switched
+    )
+    has_writer = is_stop_first or any(new.is_heir for new in successors)
+    if handover.is_pruned and may_stop and (has_writer or is_crowded):
+        retire(tx, old)
+        return
+    if is_switched and not handover.is_switched:
+        _pass_on_claims(tx, old)
+    delays_update = handover.delays_update and not may_stop
+    advanced = replace(handover, is_switched=is_switched, delays_update=delays_update)
+    if advanced != handover:
+        tx.update(replace(old, handover=advanced))
+
+
+def _should_switch(
+    view: View, old: Service, successors: Sequence[Successor], checker: DependencyChecker
+) -> bool:
+    """Return whether the successors should have the traffic now."""
+    assert old.handover is not None, old.name
+    if all(checker.is_ready(new.name) for new in successors):
+        return True
+    are_up = all(_is_up(view, new.name, checker) for new in successors)
+    can_serve = old.is_sleeping or any(map(is_serving, view.tasks_of_service(old.id)))
+    if old.handover.is_switched:
+        # The new tasks of a service that remains may no longer serve what it has released.
+        return are_up or not (can_serve and old.handover.is_pruned)
+    return are_up and not can_serve
+
+
+def _is_up(view: View, name: str, checker: DependencyChecker) -> bool:
+    """Return whether a successor serves requests with its new spec, or is not meant to."""
+    new = view.named(Service, name)
+    if new is None or checker.is_waiting(name):
+        return False
+    if new.is_rolled_back and not checker.is_rollback:
+        return False
+    return not _should_have_tasks(new) or any(map(is_serving, _list_new_tasks(view, new)))
+
+
+def _are_prepared(view: View, successors: Sequence[Successor], checker: DependencyChecker) -> bool:
+    """Return whether the successors have proven all that they can while the predecessor runs.
+
+    Successors that wait for a dependency are left out, because it may need the predecessor's exit.
+    """
+    rows = (
+        (new, view.named(Service, new.name))
+        for new in successors
+        if not checker.is_waiting(new.name)
+    )
+    present = [(new, row) for new, row in rows if row is not None]
+    return any(new.is_stop_first for new, _ in present) and all(
+        _is_prepared(view, row, is_stop_first=new.is_stop_first) for new, row in present
+    )
+
+
+def _is_prepared(view: View, new: Service, *, is_stop_first: bool) -> bool:
+    if not _should_have_tasks(new):
+        return True
+    if new.is_rolled_back:
+        return False
+    return any(
+        task.status.state is TaskState.READY
+        if task.desired_state is DesiredState.READY
+        # It may not become healthy until a stop-first successor has started.
+        else task.status.is_available or (task.status.is_up and not is_stop_first)
+        for task in _list_new_tasks(view, new)
+    )
+
+
+def _should_have_tasks(service: Service) -> bool:
+    has_work = service.job is None or bool(service.job.active)
+    return has_work and service.spec.replicas > 0 and not service.is_stopped
+
+
+def _list_new_tasks(view: View, service: Service) -> list[Task]:
+    tasks = view.tasks_of_service(service.id)
+    return [task for task in tasks if task.is_wanted and task.revision == service.task_revision]
+
+
+def _find_crowded(view: View, predecessors: Sequence[Service]) -> dict[str, list[Task]]:
+    """Return the tasks of each successor that fits only in the place of its predecessors."""
+    by_successor: dict[str, list[Service]] = {}
+    for old in predecessors:
+        assert old.handover is not None, old.name
+        for new in old.handover.successors:
+            # The scheduler already places prepared tasks where the pruned ones are.
+            if old.handover.delays_update or (old.handover.is_pruned and not new.is_stop_first):
+                by_successor.setdefault(new.name, []).append(old)
+    crowded = {}
+    for name, olds in by_successor.items():
+        service = view.named(Service, name)
+        tasks = [] if service is None else _list_new_tasks(view, service)
+        if not tasks or any(task.node_id is not None or not task.status.error for task in tasks):
+            continue
+        live = (t for old in olds for t in view.tasks_of_service(old.id) if not t.is_terminal)
+        nodes = sorted({task.node_id for task in live if task.node_id is not None})
+        ids = [old.id for old in olds]
+        if any(has_capacity(view, node, tasks[0], instead_of=ids) for node in nodes):
+            crowded[name] = tasks
+    return crowded
+
+
+def _is_stop_first(view: View, predecessors: Sequence[Service], name: str) -> bool:
+    rows = filter(None, (view.get(Service, old.id) for old in predecessors))
+    return any(
+        new.name == name and new.is_stop_first
+        for old in rows
+        if old.handover and old.handover.is_pruned
+        for new in old.handover.successors
+    )
+
+
+def _pass_on_claims(tx: Transaction, old: Service) -> None:
+    """Backdate the successors' claims, so that another stack's later claim does not win."""
+    released = () if old.handover is None else old.handover.claims
+    for successor in old.list_successors() if released else ():
+        new = tx.named(Service, successor.name)
+        if new is None or new.stack_id != old.stack_id:
+            continue
+        requests = set(get_declared(new.spec).requests)
+        claims = {claim.requests: claim for claim in new.claims}
+        claims |= {claim.requests: claim for claim in released if claim.requests in requests}
+        if (inherited := tuple(claims[key] for key in sorted(claims))) != new.claims:
+            tx.update(replace(new, claims=inherited))
+
+
+def _pass_on_vips(tx: Transaction, old: Service) -> Service:
+    """Move the virtual IPs behind a service's aliases to the successors, and return the service.
+
+    Clients such as nginx resolve a name only when they start.
+    """
+    for successor in old.list_successors():
+        for network in dict(successor.gains.aliases):
+            new, row = tx.named(Service, successor.name), tx.named(Network, network)
+            if new is None or row is None or new.is_removing or new.stack_id != old.stack_id:
+                continue
+            own = sum(vip.network_id == row.id for vip in new.vips)
+            moved = [vip for vip in old.vips if vip.network_id == row.id and not vip.is_fixed]
+            if own and (moved := moved[: max(VIPS_LIMIT - own, 0)]):
+                old = replace(old, vips=tuple(vip for vip in old.vips if vip not in moved))
+                tx.update(replace(new, vips=(*new.vips, *moved)))
+    return old

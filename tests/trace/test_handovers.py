@@ -1,0 +1,336 @@
+"""Published ports, routes and aliases move between services without a moment in which they fail."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.claims import Claimant, list_requests, resolve_claims
+from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.rows.objects import Network
+from skep.domain.rows.states import DesiredState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import (
+    DOCKER,
+    HttpRoute,
+    NetworkSpec,
+    NetworkUse,
+    Port,
+    PortMode,
+    Protocol,
+    Resources,
+    ServiceMode,
+    ServiceSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from skep.explain.handovers import describe_handover
+from skep.manager.database.store.core.command import Change
+from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop
+from tests.trace.test_stack_order import after, exists, service, update
+from tests.trace.test_storage_handover import nodes_of, running
+
+__all__ = ["stage"]
+
+HTTP, ADMIN = Port(target=80, published=80), Port(target=81, published=81)
+ROUTE = HttpRoute(host="shop.example.com")
+HOST = "Host(`shop.example.com`)"
+NETWORKS = (NetworkSpec(name="net"),)
+KINDS: dict[str, tuple[str, dict[str, Any]]] = {
+    "ingress": ("80/tcp", {"ports": (HTTP,)}),
+    "udp": ("80/udp", {"ports": (replace(HTTP, protocol=Protocol.UDP),)}),
+    "host mode": (
+        "80/tcp",
+        {"ports": (replace(HTTP, mode=PortMode.HOST),), "mode": ServiceMode.GLOBAL},
+    ),
+    "route": (HOST, {"routes": (ROUTE,)}),
+    "alias": ("api", {"networks": (NetworkUse(network="net", aliases=("api",)),)}),
+}
+every_kind = pytest.mark.parametrize(("entry", "fields"), KINDS.values(), ids=KINDS.keys())
+
+
+def app(name: str, version: int = 1, **changes: Any) -> ServiceSpec:
+    defaults = {"engine": DOCKER, "image": "app", "networks": (NetworkUse(network="net"),)}
+    return service(name, version, **defaults | changes)
+
+
+def deploy(stage: Stage, *services: ServiceSpec, dependencies: Any = (), **options: Any) -> None:
+    spec = shop(*services, networks=NETWORKS, dependencies=dependencies)
+    stage.deploy(spec, **{"prune": True} | options)
+
+
+class Client:
+    """Records, after every commit, the service behind some ports, routes and aliases."""
+
+    def __init__(self, stage: Stage, *entries: str) -> None:
+        self.feed = EndpointFeed()
+        self.feed.reset(stage.store.tables, 1)
+        self.seen: dict[str, list[str]] = {entry: [] for entry in entries}
+        self._stage, self._check = stage, stage.store.on_commit
+        stage.store.on_commit = self._look
+        self._look(())
+
+    @property
+    def services(self) -> list[ServiceEndpoints]:
+        return list(self.feed._services.present.values())
+
+    def _look(self, changes: Sequence[Change]) -> None:
+        self._check(changes)
+        self.feed.apply(self._stage.store.tables, changes, self.feed.version + 1)
+        for entry, seen in self.seen.items():
+            names = [self._describe(item, entry) for item in self.services if _has(item, entry)]
+            if seen[-1:] != [text := " and ".join(sorted(names)) or "nothing"]:
+                seen.append(text)
+
+    def _describe(self, item: ServiceEndpoints, entry: str) -> str:
+        network = self._stage.store.tables.named(Network, "net" if entry == "api" else "ingress")
+        assert network is not None
+        attached = (a.network_id for task in item.endpoints for a in task.attachments)
+        return item.name if network.id in attached else f"{item.name} (down)"
+
+
+def _has(item: ServiceEndpoints, entry: str) -> bool:
+    ports = (f"{port.published}/{port.protocol.value}" for port in item.ports)
+    aliases = (alias for network in item.networks for alias in network.aliases)
+    return entry in (*ports, *aliases, *list_requests(item.router_labels))
+
+
+def start(stage: Stage, entries: Sequence[str], *services: ServiceSpec) -> Client:
+    deploy(stage, *services)
+    run(stage, 6)
+    return Client(stage, *entries)
+
+
+def finish(stage: Stage, state: UpdateState = UpdateState.COMPLETED, seconds: int = 30) -> None:
+    run(stage, seconds)
+    assert update(stage).state is state, update(stage).message
+    assert not any(stage.service(spec.name).handover for spec in stage.stack().spec.services)
+
+
+@every_kind
+def test_a_rename_and_its_rollback_switch_once_the_successor_is_ready(
+    stage: Stage, entry: str, fields: dict[str, Any]
+) -> None:
+    client = start(stage, [entry], app("web", **fields))
+    deploy(stage, app("site", **fields))
+    run(stage, 4, stalled=("site",))
+    stage.lead()
+    assert client.seen[entry] == ["web"]
+    finish(stage)
+    assert not exists(stage, "web")
+    deploy(stage, app("web", **fields), rollback=True)
+    finish(stage)
+    assert client.seen[entry] == ["web", "site", "web"]
+
+
+@every_kind
+@pytest.mark.parametrize("version", [UNPULLABLE, CRASHING])
+def test_a_failed_successor_never_gets_the_traffic(
+    stage: Stage, entry: str, fields: dict[str, Any], version: int
+) -> None:
+    client = start(stage, [entry], app("web", **fields))
+    before = running(stage, "web")
+    deploy(stage, app("site", version, **fields))
+    run(stage, 8)
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert (client.seen[entry], running(stage, "web")) == (["web"], before)
+    assert not exists(stage, "site")
+
+
+@every_kind
+@pytest.mark.parametrize("is_dependent", [False, True])
+def test_traffic_moves_between_services_that_remain(
+    stage: Stage, entry: str, fields: dict[str, Any], is_dependent: bool
+) -> None:
+    """A proxy that is put in front of an application depends on the service that it replaces."""
+    mode = {"mode": fields.get("mode", ServiceMode.REPLICATED)}
+    policy = UpdatePolicy(order=UpdateOrder.START_FIRST)
+    client = start(stage, [entry], app("web", update=policy, **fields))
+    order = (after("proxy", "web", Condition.HEALTHY),) if is_dependent else ()
+    services = app("web", 2, update=policy, **mode), app("proxy", **fields)
+    deploy(stage, *services, dependencies=order)
+    run(stage, 16, stalled=("proxy",))
+    assert stage.service("web").revision == (2 if is_dependent else 1)
+    finish(stage)
+    assert client.seen[entry] == ["web", "proxy"]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("mode", PortMode)
+def test_two_services_swap_their_ports(stage: Stage, version: int, mode: PortMode) -> None:
+    def make(name: str, version: int, port: Port) -> ServiceSpec:
+        return app(name, version, ports=(replace(port, mode=mode),), replicas=2)
+
+    client = start(stage, ["80/tcp", "81/tcp"], make("a", 1, HTTP), make("b", 1, ADMIN))
+    deploy(stage, make("a", version, ADMIN), make("b", version, HTTP))
+    finish(stage, seconds=60)
+    assert client.seen == {"80/tcp": ["a", "b"], "81/tcp": ["b", "a"]}
+
+
+def test_a_service_is_split_and_merged_again(stage: Stage) -> None:
+    api = replace(ROUTE, path="/api")
+    whole = app("all", ports=(HTTP, ADMIN), routes=(ROUTE,))
+    path = f"{HOST} && PathPrefix(`/api`)"
+    client = start(stage, ["80/tcp", "81/tcp", path], whole)
+    deploy(stage, app("a", ports=(HTTP,), routes=(ROUTE,)), app("b", ports=(ADMIN,), routes=(api,)))
+    finish(stage)
+    deploy(stage, whole)
+    finish(stage)
+    assert client.seen == {
+        "80/tcp": ["all", "a", "all"],
+        "81/tcp": ["all", "b", "all"],
+        path: ["nothing", "b", "nothing"],
+    }
+
+
+@every_kind
+@pytest.mark.parametrize("name", ["web", "third"])
+def test_a_later_deploy_reverts_or_supersedes_a_handover(
+    stage: Stage, entry: str, fields: dict[str, Any], name: str
+) -> None:
+    client = start(stage, [entry], app("web", **fields))
+    deploy(stage, app("site", UNPULLABLE, **fields))
+    run(stage, 4)
+    deploy(stage, app(name, **fields), app("other"))
+    finish(stage)
+    assert client.seen[entry] == list(dict.fromkeys(("web", name)))
+
+
+@every_kind
+def test_a_rollback_after_the_switch_returns_the_traffic(
+    stage: Stage, entry: str, fields: dict[str, Any]
+) -> None:
+    client = start(stage, [entry], app("web", **fields))
+    deploy(stage, app("site", **fields), app("other", UNPULLABLE))
+    run(stage, 8)
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert (client.seen[entry], exists(stage, "site")) == (["web", "site", "web"], False)
+
+
+def test_a_pruned_service_takes_the_traffic_back_from_a_successor_that_exits(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)))
+    deploy(stage, app("site", ports=(HTTP,)), app("other"))
+    run(stage, 6, stalled=("other",))
+    stage.fail("site.1")
+    stage.settle()
+    assert client.seen["80/tcp"] == ["web", "site", "site (down)", "web"]
+
+
+def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)))
+    deploy(stage, app("site", CRASHING, ports=(HTTP,), mounts=(DATA,)))
+    run(stage, 8)
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert client.seen["80/tcp"] == ["web"]
+
+
+def test_an_optional_dependency_must_not_fail_if_it_is_a_successor(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("other"))
+    order = (after("other", "site", Condition.STARTED, is_required=False),)
+    deploy(stage, app("site", UNPULLABLE, ports=(HTTP,)), app("other"), dependencies=order)
+    run(stage, 8)
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert client.seen["80/tcp"] == ["web"]
+
+
+def test_a_service_without_tasks_hands_over_to_one_without_tasks(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), replicas=0))
+    deploy(stage, app("site", ports=(HTTP,), replicas=0))
+    finish(stage, seconds=4)
+    assert client.seen["80/tcp"][-1] == "site (down)"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"ports": (HTTP,), "update": UpdatePolicy(order=UpdateOrder.STOP_FIRST)},
+        {"ports": (HTTP,), "mounts": (DATA,)},
+        {"ports": (HTTP,), "replicas": 3, "reservations": Resources(cpu_nano=5 * SECOND_NS)},
+        {"container": ContainerSpec(network_mode="host"), "networks": ()},
+    ],
+    ids=["stop-first", "storage", "no capacity for both", "host network"],
+)
+def test_a_service_that_must_stop_first_waits_until_its_successor_is_prepared(
+    stage: Stage, fields: dict[str, Any]
+) -> None:
+    start(stage, [], app("web", **fields))
+    before, nodes = running(stage, "web"), nodes_of(stage, "web")
+    deploy(stage, app("typo", UNPULLABLE, **fields))
+    run(stage, 10)
+    assert [task for task in running(stage, "web") if task.is_wanted] == before
+    deploy(stage, app("site", **fields))
+    run(stage, 10, stalled=("web",))
+    assert stage.service("web").is_removing
+    assert {task.desired_state for task in stage.tasks("site")} == {DesiredState.READY}
+    finish(stage)
+    assert len(nodes_of(stage, "site")) == len(nodes)
+
+
+def test_a_service_keeps_its_storage_until_the_next_writer_is_prepared(stage: Stage) -> None:
+    start(stage, [], app("web", mounts=(DATA,)))
+    before = running(stage, "web")
+    deploy(stage, app("web", 2), app("db", UNPULLABLE, mounts=(DATA,)))
+    run(stage, 10)
+    assert [task for task in running(stage, "web") if task.is_wanted] == before
+    deploy(stage, app("web", 2), app("db", mounts=(DATA,)))
+    finish(stage)
+    assert nodes_of(stage, "db") == {before[0].node_id}
+
+
+def test_a_successor_inherits_the_virtual_ip_behind_an_alias(stage: Stage) -> None:
+    fields = KINDS["alias"][1]
+    start(stage, [], app("web", **fields))
+    [cached] = stage.service("web").vips
+    for name in ("site", "third"):
+        deploy(stage, app(name, **fields))
+        finish(stage, seconds=8)
+        assert cached in stage.service(name).vips[1:]
+
+
+def test_another_stack_does_not_get_a_host_during_a_rename(stage: Stage) -> None:
+    client = start(stage, [], app("web", routes=(ROUTE,)))
+    stage.deploy(replace(shop(app("rival", routes=(ROUTE,), networks=())), name="other"))
+    run(stage, 4)
+    deploy(stage, app("site", routes=(ROUTE,)))
+    finish(stage, seconds=8)
+    labels = resolve_claims(
+        [
+            Claimant(s.service_id, s.name, s.stack, s.router_labels, s.created_at_ns, s.claims)
+            for s in client.services
+        ]
+    )
+    assert [name for name in labels if list_requests(labels[name])] == ["site"]
+
+
+def test_a_new_service_may_publish_the_port_of_one_that_is_being_removed(stage: Stage) -> None:
+    """`docker stack deploy --prune` removes the old service before it creates the new one."""
+    stage.create(app("web", ports=(HTTP,), networks=()), "shop")
+    run(stage, 4)
+    client = Client(stage, "80/tcp")
+    stage.remove("web")
+    stage.create(app("site", ports=(HTTP,), networks=()), "shop")
+    run(stage, 4, stalled=("web",))
+    assert (exists(stage, "web"), client.seen["80/tcp"][-1]) == (True, "site")
+
+
+def test_a_plan_lists_the_handovers(stage: Stage) -> None:
+    fields = {"ports": (HTTP,), "routes": (ROUTE,)} | KINDS["alias"][1]
+    start(stage, [], app("web", **fields), app("db", mounts=(DATA,)))
+    spec = shop(app("site", **fields), app("postgres", mounts=(DATA,)), networks=NETWORKS)
+    assert sorted(map(describe_handover, stage.plan(spec, prune=True).handovers)) == [
+        "postgres takes over the data from db; it starts after db has stopped",
+        "site takes over port 80/tcp, routes for shop.example.com, the alias api from web once it "
+        "is ready",
+    ]
