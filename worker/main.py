@@ -80,11 +80,11 @@ from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
 from skep.worker.core.agent import AgentCore
 from skep.worker.engine.adapters import kernelfiles
+from skep.worker.engine.adapters.procfs import read_boot_id
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.process.adapters.host import can_mount
-from skep.worker.engine.process.adapters.proc import read_boot_id
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.protocol import TaskLeftovers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages

@@ -22,6 +22,7 @@ _TEMPLATES = {
     TaskReason.UNHEALTHY: "unhealthy: {message}",
     TaskReason.READY: "ready",
     TaskReason.NOT_READY: "not ready: {message}",
+    TaskReason.EXIT_PENDING: "exited; waiting for the container engine to report the exit code",
     TaskReason.NEVER_STARTED: "never started",
     TaskReason.STOPPED: "stopped",
     TaskReason.KILLED: "killed: did not exit within its stop grace period after the stop signal",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
@@ -177,6 +178,13 @@ class Bench:
         async with asyncio.timeout(DEADLINE_S):
             return await self.engine.wait(TaskId(task_id))
 
+    async def wait_for_final_exit(self, task_id: str) -> Exit:
+        """Wait for an exit status that is not provisional."""
+        await self.wait_for_exit(task_id)
+        task = self.engine._get(TaskId(task_id))
+        await eventually(lambda: not (task.record.exit and task.record.exit.is_provisional))
+        return await self.wait_for_exit(task_id)
+
     def name(self, task_id: str) -> str:
         """Return the name of a task's container."""
         return f"web.3.{task_id}"
@@ -227,6 +235,7 @@ async def bench(root: Path, dockerd: Dockerd, **more: Any) -> AsyncIterator[Benc
                 if harness.network.prefix in str(link.readlink()):
                     ContainerFiles(harness.places).unlink(link.name)
         unmount_tmpfs(harness.places.secrets)
+        shutil.rmtree(harness.places.running, ignore_errors=True)
 
 
 def on_bench(

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.imageshop import cluster_on
-from tests.support.local_cluster import LocalCluster, eventually, kill_pid
+from tests.support.local_cluster import LocalCluster, eventually, is_alive, kill_pid
 from tests.support.netcluster import unavailable_reason
 
 pytestmark = pytest.mark.process
@@ -146,3 +146,20 @@ def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:
     site.skep("stack", "start", "gone")
     site.inside("gone", "touch /data/new")
     assert [entry.name for entry in path.iterdir()] == ["new"]
+
+
+def test_a_container_that_the_engine_forgets_stays_the_only_writer(site: Site) -> None:
+    line = "while :; do hostname >>/data/writers; sleep 0.02; done"
+    site.deploy("kept", "data:/data", command=["sh", "-c", line], stop_grace_period="1s")
+    (container,) = (row for row in site.list_containers() if "kept" in row["Names"][0])
+    pid = site.engine.inspect(container["Id"])["State"]["Pid"]
+    log = site.cluster.home / "default/logs/w1.agent.log"
+    task_id = container["Labels"]["com.docker.swarm.task.id"]
+    site.engine.forget_containers()
+    eventually(lambda: f"task={task_id} state=running" in log.read_text(), WITHIN_S, "the listing")
+    assert [row["id"] for row in site.cluster.running("kept_db")] == [task_id]
+    assert is_alive(pid)
+    site.skep("service", "restart", "kept_db")
+    assert not is_alive(pid)
+    assert len(site.inside("kept", "uniq /data/writers").split()) == 2
+    site.skep("stack", "rm", "--volumes", "--force", "kept")

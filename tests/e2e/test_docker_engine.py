@@ -8,6 +8,7 @@ import gc
 import io
 import json
 import os
+import shutil
 import signal
 import socket
 import sqlite3
@@ -356,6 +357,7 @@ def test_restarted_agent_adopts_existing_containers(tmp_path: Path, docker: Dock
 
         # If the record is missing or unreadable, it is recovered from the container's label.
         await bench.engine.close()
+        shutil.rmtree(bench.places.running)
         (bench.places.directory / "runs" / "container.json").write_text("{")
         (bench.places.directory / "ends" / "container.json").unlink()
         (bench.places.directory / "waits" / "container.json").unlink()
@@ -386,6 +388,7 @@ def test_interrupted_operations_are_redone(tmp_path: Path, docker: Dockerd) -> N
         await bench.engine.start(T1)
         await bench.engine.close()
         record.write_text(before)
+        shutil.rmtree(bench.places.running, ignore_errors=True)
         await bench.restart()
         await bench.engine.start(T1)
         assert (await bench.wait_for_exit("t1")).exit_code == 0
@@ -1063,7 +1066,7 @@ def test_tasks_survive_dockerd_restarts(tmp_path: Path, docker: Dockerd) -> None
         Path(f"/proc/{pid}/root/stop").touch()
         await eventually(lambda: not Path(f"/proc/{pid}").exists())
         docker.start()
-        exit_ = await bench.wait_for_exit("t2")
+        exit_ = await bench.wait_for_final_exit("t2")
         assert exit_.exit_code == 5
         await eventually(lambda: bench.engine.watch.unavailable_since is None)
         assert await bench.engine.probe(T1, HealthCheck(test=("CMD", "true"))) is None
@@ -1077,7 +1080,7 @@ def test_tasks_survive_dockerd_restarts(tmp_path: Path, docker: Dockerd) -> None
         assert existing[TaskId("t4")] is ExistingState.RUNNING
         docker.start()
         docker.call("DELETE", "/containers/web.3.t4?force=1")
-        assert (await bench.wait_for_exit("t4")).exit_code == 137
+        assert (await bench.wait_for_final_exit("t4")).exit_code == 137
 
     on_bench(tmp_path, docker, body)
 
@@ -1096,7 +1099,7 @@ def test_containers_stopped_with_dockerd_report_cause(
             # dockerd may never return, so the task must be reported as exited now.
             await bench.wait_for_exit("t1")
         mortal_docker.start()
-        exit_ = await bench.wait_for_exit("t1")
+        exit_ = await bench.wait_for_final_exit("t1")
         assert exit_.exit_code == 137 or exit_.is_interrupted
         assert "without live-restore" in exit_.reason
 

@@ -105,6 +105,15 @@ def test_hooks_run_once_and_in_order(jobs: dict[Job, Future[Any]], job: Job) -> 
     jobs[job].result()
 
 
+@pytest.mark.parametrize(
+    "job",
+    [*_jobs_for("unavailable-engine", 0, 1), ("forgetful-engine", 0), ("stray-writers", 0)],
+    ids=str,
+)
+def test_tasks_end_exactly_when_their_processes_do(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("autoscaling", 0), ids=_name)
 def test_replica_counts_follow_the_load(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

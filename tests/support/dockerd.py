@@ -176,6 +176,28 @@ class Dockerd:
         """Resume dockerd after `pause`."""
         os.kill(self.pid, signal.SIGCONT)
 
+    def forget_containers(self) -> None:
+        """Restart the engine so that it no longer lists its containers, which keep running.
+
+        Docker 28 is switched to the other image store. Older engines and Podman lose their records
+        of containers. Volumes stay, and `BUSYBOX` is imported again.
+        """
+        version = self.get("/version")["Version"]
+        self.kill(signal.SIGTERM)
+        if self.kind.is_podman:
+            podman.forget_containers(self.data)
+        elif int(version.partition(".")[0]) >= 28:
+            config = json.loads(self.config.read_text())
+            is_enabled = config.get("features", {}).get("containerd-snapshotter", False)
+            config["features"] = {"containerd-snapshotter": not is_enabled}
+            self.config.write_text(json.dumps(config))
+        else:
+            for path in (self.data / "containers").glob("*/config.v2.json"):
+                path.unlink()
+        self.start()
+        self.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
+        assert self.containers() == []
+
     def remove(self) -> None:
         """Stop all of the engine's processes and remove its files and mounts."""
         if self._dockerd is not None and self._is_responding():

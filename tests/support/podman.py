@@ -5,8 +5,10 @@ Used by `make test SUITE=podman`; see `Dockerd`.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -71,3 +73,10 @@ def container_of(directory: Path, argv: list[str]) -> str:
     """Return the container ID in a conmon command line, or "" for any other process."""
     is_conmon = argv[0].endswith("conmon") and any(f"{directory}/" in word for word in argv)
     return argv[argv.index("-c") + 1] if is_conmon else ""
+
+
+def forget_containers(data: Path) -> None:
+    """Delete all containers from the database of a Podman that is not running."""
+    with contextlib.closing(sqlite3.connect(data / "db.sql")) as database, database:
+        for table in ("ContainerVolume", "ContainerConfig", "ContainerState", "IDNamespace"):
+            database.execute(f"DELETE FROM {table}")

@@ -93,6 +93,7 @@ class Engines:
             probe_paths=_create_host_paths(env, settings).probe,
             copies=self._create_copy_stores(env),
             pings={} if self.docker is None else {self.docker.name: self.docker.ping},
+            list_running=None if self.docker is None else self.docker.list_running,
         )
 
     def _create_copy_stores(self, env: Env) -> dict[str, CopyStore]:

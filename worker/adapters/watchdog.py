@@ -20,7 +20,7 @@ from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.signals import parse_signal
 from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, DOCKER, TaskSpec
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.adapters.procfs import read_stat
+from skep.worker.engine.adapters.procfs import is_namespace_init, read_stat
 from skep.worker.engine.core.procstat import Stat
 from skep.worker.session.leader_contact import PATH
 
@@ -92,7 +92,7 @@ class FencingWatchdogs:
         task_id, spec, pid = task.assignment.task.id, task.assignment.spec.task, task.status.pid
         assert pid is not None
         stat = read_stat(pid)
-        if stat is None or (spec.engine == DOCKER and not _is_init(pid)):
+        if stat is None or (spec.engine == DOCKER and not is_namespace_init(pid)):
             log.warning(
                 "task=%s watchdog not started why=process %d is not visible to the agent",
                 task_id,
@@ -123,12 +123,3 @@ class FencingWatchdogs:
         grace_s = spec.run.stop_grace_ns // SECOND_NS
         arguments = (stat.pid, stat.start_ticks, self._contact_path, limit_s, signal, grace_s, lock)
         return tuple(map(str, arguments))
-
-
-def _is_init(pid: int) -> bool:
-    """Return whether a process is PID 1 in its container."""
-    try:
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except OSError:
-        return False
-    return any(line.startswith("NSpid:") and line.split()[2:][-1:] == ["1"] for line in lines)

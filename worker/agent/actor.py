@@ -23,6 +23,7 @@ from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.outages import OutageMonitor, Ping
 from skep.worker.agent.state_store import StateStore
 from skep.worker.copies.jobs import CheckJobVolume, CheckMounts
+from skep.worker.copies.strays import ListRunning
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
@@ -145,6 +146,8 @@ class AgentRuntime:
     """Finds the copies of volumes, for each engine that can have any."""
     pings: Mapping[str, Ping] = field(default_factory=dict)
     """Tests whether an engine responds, for each engine that has a daemon."""
+    list_running: ListRunning | None = None
+    """Asks the kernel which container tasks have processes."""
 
 
 @dataclass

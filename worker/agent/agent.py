@@ -28,6 +28,7 @@ from skep.worker.agent.actor import (
 from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.outages import PERIOD_S, OutageMonitor
 from skep.worker.copies.jobs import CheckedJobs
+from skep.worker.copies.strays import StrayTasks
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import ChecksExpired, ProcessesKilled, TaskAbandoned, VolumesLost
@@ -88,8 +89,9 @@ class Agent:
             lambda: self.view.core,
             lambda report: self._session.send(CopiesReported(report)),
         )
+        strays = self.copies.strays = StrayTasks(runtime.list_running, lambda: self.view.core)
         self.jobs = CheckedJobs(
-            self.copies.inventories, runtime.check_job_volume, runtime.check_mounts
+            self.copies.inventories, runtime.check_job_volume, runtime.check_mounts, strays
         )
         self.outages = OutageMonitor(env, runtime.pings, self._report_outages)
         self._stalls = StallDetector()

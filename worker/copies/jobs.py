@@ -31,6 +31,7 @@ from skep.domain.storage import is_directory_volume, normalize_path
 from skep.errors import Rejected, Retryable
 from skep.worker.copies.access import Access, CopyJob, mark_after, mark_before
 from skep.worker.copies.inventory import Inventory
+from skep.worker.copies.strays import StrayTasks
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.core import copies as rules
 
@@ -86,7 +87,9 @@ class CheckedJobs:
         inventories: Mapping[str, Inventory],
         check_volume: CheckJobVolume | None = None,
         check_mounts: CheckMounts | None = None,
+        strays: StrayTasks | None = None,
     ) -> None:
+        self._strays = strays or StrayTasks()
         self._inventories = inventories
         self._check_volume = check_volume
         self._check_mounts = check_mounts
@@ -172,6 +175,8 @@ class CheckedJobs:
 
         In that case, only its retained copies are deleted. Raises Retryable or OSError on failure.
         """
+        if reason := await self._strays.find_before_job(volume.name):
+            raise Retryable(reason)
         inventory = await self._select(volume.engine, volume.name)
         if inventory is None:
             await delete(volume)
@@ -236,8 +241,11 @@ class CheckedJobs:
         is_local = VOLUME_NAME.fullmatch(name) and is_directory_volume(job.mount)
         is_checked = is_local and job.access is not Access.NONE
         inventory = await self._select(job.engine, name) if is_checked else None
+        device = (lookup(job.mount.driver_options, "device") or "").rstrip("/")
+        is_exclusive = job.is_exclusive or job.access is Access.REVERT
+        if is_exclusive and (reason := await self._strays.find_before_job(name, device)):
+            raise Rejected(reason)
         if job.is_exclusive and not is_checked:
-            device = (lookup(job.mount.driver_options, "device") or "").rstrip("/")
             for other in (i for i in self._inventories.values() if job.engine in ("", i.engine)):
                 if reason := await _find_foreign_use(other, name, device):
                     raise Rejected(reason)

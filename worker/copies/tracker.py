@@ -20,6 +20,7 @@ from skep.domain.volumes import slot_name_of
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Timer
 from skep.worker.copies.inventory import Inventory, Unreadable
+from skep.worker.copies.strays import StrayTasks
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.held_tasks import describe_task
 from skep.worker.engine.protocol import ExistingState
@@ -62,6 +63,7 @@ class CopyTracker:
             engine: Inventory(env, engine, store, self._list_running, self._report)
             for engine, store in stores.items()
         }
+        self.strays = StrayTasks()
         self._env = env
         self._node = node
         self._core = core
@@ -158,10 +160,13 @@ class CopyTracker:
 
     async def before_start(self, assignment: Assignment) -> None:
         """Verify a task's copies, and record it as their writer. Raises as `before_prepare`."""
+        if reason := await self.strays.find_before_start(assignment):
+            raise CopyBlocked(reason)
         if (inventory := self._inventory_of(assignment)) is None:
             return
         copies = self._list_copies(assignment)
-        await _check_foreign_writers(inventory, [name for name in copies if copies[name]])
+        written = [name for name in copies if copies[name]]
+        await _check_foreign_writers(inventory, written, assignment.task.name)
         async with self._verify(inventory, assignment, copies):
             for name in copies:
                 await inventory.claim(name)
@@ -316,8 +321,10 @@ def _find_mismatch(inventory: Inventory, assignment: Assignment) -> str:
     return next(filter(None, reasons), "")
 
 
-async def _check_foreign_writers(inventory: Inventory, names: Iterable[str]) -> None:
-    """Raise CopyBlocked if a container that is not a task can write to one of these volumes.
+async def _check_foreign_writers(
+    inventory: Inventory, names: Iterable[str], task_name: str
+) -> None:
+    """Raise CopyBlocked if a container that is not a known task can write to one of these volumes.
 
     Host paths and the files on a server are often shared on purpose.
     """
@@ -325,7 +332,8 @@ async def _check_foreign_writers(inventory: Inventory, names: Iterable[str]) -> 
     names = [name for name in names if not ((c := inventory.copies.get(name)) and c.is_remote)]
     mounts = await inventory.store.list_foreign_mounts(names) if names else ()
     for name in names:
-        if reason := rules.find_foreign_use((at for at in mounts if at.is_writable), name):
+        copy = inventory.copies.get(name) or LocalCopy(name=name, engine=inventory.engine)
+        if reason := rules.find_foreign_writer(mounts, copy, task_name):
             raise CopyBlocked(reason)
 
 

@@ -12,8 +12,10 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
+from skep.domain.messages.session import Assignment
 from skep.domain.rows.problems import Cause, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, order
+from skep.domain.spec.service import RestartCondition
 from skep.domain.tasktext import Text, edit_text
 from skep.worker.engine.core.causes import last_line, quote_with_cause
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_signal
@@ -58,6 +60,19 @@ class FinalStatus:
 
 
 NEVER_STARTED = FinalStatus(TaskState.SHUTDOWN, "stop requested", TaskReason.NEVER_STARTED)
+
+
+def needs_exit_code(assignment: Assignment) -> bool:
+    """Return whether a task may have finished its work, which must then not be repeated.
+
+    Any other task is replaced without waiting for an unavailable engine to report how it exited.
+    """
+    spec, run = assignment.spec, assignment.spec.task.run
+    if assignment.task.run or assignment.task.origin is not None or spec.may_complete:
+        return True
+    has_check = run.ready is not None or (run.health and run.health.test != ("NONE",))
+    is_server = spec.ports or spec.exposed or spec.routes or has_check
+    return spec.task.restart.condition is not RestartCondition.ANY and not is_server
 
 
 def final_status(
@@ -119,5 +134,6 @@ def describe_exit(exit_: Exit) -> Text:
     """Describe an exit using Docker Swarm's wording, followed by any other details."""
     code = exit_.exit_code
     text = f"task: non-zero exit ({code})" if code else "exit code 0"
-    details = quote_with_cause(exit_.reason, exit_.cause) or describe_signal(code)
+    text = "exit status unknown" if code is None else text
+    details = quote_with_cause(exit_.reason, exit_.cause) or describe_signal(code or 0)
     return (f"{text}: " + details)[:ERROR_LIMIT] if details else text

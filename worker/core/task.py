@@ -52,6 +52,7 @@ from skep.worker.core.final_status import (
     Stop,
     StopCause,
     final_status,
+    needs_exit_code,
 )
 from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
@@ -75,6 +76,8 @@ HISTORY_LIMIT = 40
 BLOCKER_POLL_PERIOD_S = 0.2
 # How often to inspect the storage of a task that is waiting for it.
 STORAGE_POLL_PERIOD_S = 2.0
+# How often to ask for the exit code of a task that exited while its engine was unavailable.
+EXIT_POLL_PERIOD_S = 1.0
 
 
 class TaskMachine:
@@ -376,7 +379,7 @@ class TaskMachine:
             case Call.PRE_START if self._stop is None:
                 self._update_status(reason=TaskReason.IN_PROGRESS, message="")
                 self._call(Call.START)
-            case Call.POST_START if self._stop is None and self._program is not None:
+            case Call.POST_START if not (self._stop or self._exit) and self._program is not None:
                 self._update_status(reason=TaskReason.IN_PROGRESS, message="")
                 self._start_checks(at, self._program, at.now)
             case Call.DRAIN:
@@ -412,7 +415,7 @@ class TaskMachine:
             else:
                 self._probed(at, call, reason)
             return
-        if call in _STOP_CAUSE_BY_CALL and (self._stop is not None or self.is_finished):
+        if call in _STOP_CAUSE_BY_CALL and (self._stop or self._exit or self.is_finished):
             return  # The STOP in progress will finish the task, or its process has already exited.
         delay_s = self._calls.record_failure(call, is_retryable=is_retryable)
         if delay_s is not None:
@@ -480,7 +483,7 @@ class TaskMachine:
     def _is_checking(self, call: Call) -> bool:
         """Return whether a check still applies. Only the leader check outlasts a stop request."""
         is_needed = not self.is_finished and (self._stop is None or call is Call.LEADER_PROBE)
-        return is_needed and self._checks.tracker(call) is not None
+        return is_needed and self._exit is None and self._checks.tracker(call) is not None
 
     def _schedule_check(self, at: EventTime, call: Call) -> None:
         if self._is_checking(call) and (tracker := self._checks.tracker(call)):
@@ -562,11 +565,28 @@ class TaskMachine:
                 self._become_running(at, TaskReason.STARTED, "exited before its hooks finished")
             elif self._checks.has_passed_health:
                 self._become_running(at, TaskReason.STARTED, "exited before becoming ready")
+        if (
+            exit_ is not None
+            and exit_.is_provisional
+            and self._stop is None
+            and needs_exit_code(self.assignment)
+        ):
+            self._await_exit_code(at, exit_)
+            return
         is_overdue = stopping.is_overdue(self.assignment, self._signaled_at, at.now)
         lost = lost or self.stop_reason
         final = final_status(self.status.state, self._stop, exit_, lost, is_overdue=is_overdue)
         error = join_text("; ", filter(None, (final.error, self._warning)))
         self._finish(at, replaced(final, error=error))
+
+    def _await_exit_code(self, at: EventTime, provisional: Exit) -> None:
+        """Withdraw an exited task from traffic, and stop its checks and hooks."""
+        self._exit = provisional
+        self._calls.finish()
+        self._update_status(
+            reason=TaskReason.EXIT_PENDING, message="", is_ready=False, is_leader=False, pid=None
+        )
+        self._schedule(at, Call.WAIT, EXIT_POLL_PERIOD_S)
 
     def _finish(self, at: EventTime, final: FinalStatus) -> None:
         changes = {"reason": final.reason, "error": final.error, "exit_code": final.exit_code}
@@ -590,7 +610,8 @@ class TaskMachine:
         has_checks = check_of(started, self.assignment) or awaits_readiness
         if not has_checks and self.status.state is TaskState.STARTING:
             self._transition(at, TaskState.RUNNING, "adopted", reason=TaskReason.STARTED)
-        self.status = replace(self.status, is_exit_unobserved=True)
+        if self.status.reason is not TaskReason.EXIT_PENDING:
+            self.status = replace(self.status, is_exit_unobserved=True)
         self._handle_exit(at, existing.exit)
 
     def _resume(self, at: EventTime, *, is_prepared: bool) -> None:

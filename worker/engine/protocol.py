@@ -62,8 +62,8 @@ class Started(Struct, frozen=True, kw_only=True):
 class Exit(Struct, frozen=True, kw_only=True):
     """The exit status of a task."""
 
-    exit_code: int
-    """Exit code, or 128 plus the signal number if the task was killed by a signal."""
+    exit_code: int | None
+    """Exit code, 128 plus the signal number if a signal killed the task, or None if unknown."""
     finished_at_ns: int
     reason: Text = ""
     """User-facing explanation of the exit, if there is more to say than its code."""
@@ -72,6 +72,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     """Whether the task was stopped from outside Skep. If so, it is not considered complete,
     regardless of its exit code.
     """
+    is_provisional: bool = False
+    """Whether the exit code is unknown only until the container engine is available again."""
 
 
 class Healthy(Struct, frozen=True, kw_only=True):
@@ -111,6 +113,14 @@ class ExistingTask(Struct, frozen=True, kw_only=True):
         if self.exit is not None:
             return ExistingState.ENDED
         return ExistingState.PREPARED if self.started is None else ExistingState.RUNNING
+
+
+class RunningTask(Struct, frozen=True, kw_only=True):
+    """A task that has processes according to the kernel, whatever its engine or the agent knows."""
+
+    task_id: TaskId
+    storage: tuple[str, ...] | None = None
+    """The volumes and host paths that it can write to, or None if they are unknown."""
 
 
 class LogQuery(Struct, frozen=True, kw_only=True):
@@ -326,7 +336,10 @@ class Engine(Protocol):
         """Start a prepared task if it is not already running."""
 
     async def wait(self, task_id: TaskId) -> Exit:
-        """Wait for a task to exit. Safe to cancel and call again."""
+        """Wait until a task has no processes. Safe to cancel and call again.
+
+        If the result `is_provisional`, a later call may return the final one.
+        """
 
     async def stop(self, task_id: TaskId, policy: StopPolicy | None = None) -> None:
         """Send a task its stop signal, and kill it when the grace period expires.

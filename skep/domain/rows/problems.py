@@ -64,6 +64,8 @@ class TaskReason(enum.Enum):
     UNHEALTHY = "unhealthy"
     READY = "ready"
     NOT_READY = "not_ready"
+    EXIT_PENDING = "exit_pending"
+    """The task has exited, and its outcome depends on an exit code that only its engine has."""
     NEVER_STARTED = "never_started"
     """The task was shut down before it started."""
     STOPPED = "stopped"

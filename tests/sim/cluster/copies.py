@@ -28,7 +28,9 @@ class SimCopyStore:
         engine: str,
         engines: Sequence[str],
         reach: Callable[[], Awaitable[None]] = _respond,
+        list_strays: Callable[[], list[ForeignMount]] = list,
     ) -> None:
+        self._list_strays = list_strays
         self._reach = reach
         self._volumes = volumes
         self._engine = engine
@@ -52,7 +54,8 @@ class SimCopyStore:
     async def list_foreign_mounts(self, volumes: Collection[str] = ()) -> Sequence[ForeignMount]:
         await self._reach()
         local = self._volumes.local
-        return [ForeignMount(volume=name) for name in local if local[name].foreign_user]
+        listed = [ForeignMount(volume=name) for name in local if local[name].foreign_user]
+        return listed + self._list_strays()
 
     async def inspect(self, name: str, directory: str) -> FoundCopy:
         files = self._volumes.find_at(name, self._engine, directory)

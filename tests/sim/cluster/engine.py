@@ -8,8 +8,10 @@ under a shim. Each incarnation of the agent uses it through a `FakeEngine`, whic
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 from skep.domain.base import SECOND_NS, TaskId, replace
@@ -22,6 +24,7 @@ from skep.domain.spec.storage import content_of
 from skep.domain.tasktext import Text
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine import supervision
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import (
@@ -35,12 +38,15 @@ from skep.worker.engine.protocol import (
     NodeFacts,
     Prepared,
     Report,
+    RunningTask,
     Started,
     ignore_report,
 )
-from tests.sim.cluster.daemon import UNLISTED, Daemon
+from skep.worker.storage.core.copies import ForeignMount
+from tests.sim.cluster.containers import SimContainer, SimProcesses
+from tests.sim.cluster.daemon import UNLISTED, Daemon, DaemonState
 from tests.sim.cluster.operator_services import LATE_S, Bad, failure_mode
-from tests.sim.cluster.volumes import MachineVolumes
+from tests.sim.cluster.volumes import Directory, MachineVolumes
 from tests.sim.environment.network import EPOCH_NS
 from tests.sim.environment.world import World
 
@@ -83,6 +89,8 @@ class _Process:
     started: Started | None = None
     exit: Exit | None = None
     is_stopping: bool = False
+    is_recorded: bool = True
+    """Whether the agent's engine has a record of it."""
     hooks: dict[str, str | None] = field(default_factory=dict)
     """Error of each hook: "" on success, and None while it is running."""
     sick_at: float | None = None
@@ -157,8 +165,44 @@ class EngineHost:
                 volumes=self.volumes.list_anonymous(id_),
             )
             for id_, task in self._tasks.items()
-            if task.assignment.spec.task.engine == engine
+            if task.assignment.spec.task.engine == engine and task.is_recorded
         ]
+
+    async def list_running(self) -> list[RunningTask]:
+        """Return the running containers that the agent's engine has a record of."""
+        return [
+            RunningTask(
+                task_id=task.assignment.task.id,
+                storage=tuple(directory.name for directory in self._list_written(task)),
+            )
+            for task in self._list_containers()
+            if task.is_recorded
+        ]
+
+    def list_stray_mounts(self) -> list[ForeignMount]:
+        """Return the mounts of the other running containers."""
+        return [
+            ForeignMount(
+                directory=self.volumes.locate(directory.name, DOCKER), pid=task.started.pid
+            )
+            for task in self._list_containers()
+            if task.started is not None and not task.is_recorded
+            for directory in self._list_written(task)
+        ]
+
+    def _list_containers(self) -> list[_Process]:
+        tasks = (self._tasks[task_id] for task_id in sorted(self.running()))
+        return [task for task in tasks if task.assignment.spec.task.engine == DOCKER]
+
+    def _list_written(self, task: _Process) -> list[Directory]:
+        mounts = self.volumes.list_mounts(task.assignment.task.id)
+        return [mounted.directory for mounted in mounts if not mounted.mount.is_read_only]
+
+    def next_change(self, task_id: TaskId) -> asyncio.Future[None]:
+        """Return a future that is resolved when a running task exits."""
+        waiter: asyncio.Future[None] = asyncio.Future()
+        self._tasks[task_id].ended.append(waiter)
+        return waiter
 
     def find(self, task_id: TaskId) -> _Process | None:
         return self._tasks.get(task_id)
@@ -317,6 +361,14 @@ class EngineHost:
         """Make a running task exit with an error."""
         self._end(task_id, 1, reason)
 
+    def revive(self, task_id: TaskId) -> None:
+        """Run an exited container again, as `docker start` does."""
+        self._tasks[task_id].state = ExistingState.RUNNING
+
+    def lose_record(self, task_id: TaskId) -> None:
+        """Hide a container from the engine of the next agent."""
+        self._tasks[task_id].is_recorded = False
+
     def turn_bad(self, behavior: TaskBehavior) -> None:
         """Apply a new behavior to all tasks, including running tasks."""
         self.behavior = behavior
@@ -434,13 +486,23 @@ class FakeEngine:
         task = self._host.find(task_id)
         if task is None or task.started is None:
             raise Rejected(f"task {task_id} was never started")
+        if self.name == DOCKER:
+            exit_ = await supervision.wait_for_exit(self._env.clock, *self._views(task_id, None))
+            await self._settled(task_id)
+            return exit_
         await self._ended(task)
         assert task.exit is not None
         return task.exit
 
     async def stop(self, task_id: TaskId, policy: StopPolicy | None = None) -> None:
         host = self._host
-        await host.call(task_id, 0.0, lambda: host.signal(task_id, policy))
+        if self.name == DOCKER:
+            await host.call(task_id, 0.0, lambda: None)
+            if task_id in host.running():
+                views = self._views(task_id, policy)
+                await supervision.send_signal(self._env.clock, *views, signal.SIGTERM)
+        else:
+            await host.call(task_id, 0.0, lambda: host.signal(task_id, policy))
         task = host.find(task_id)
         if task is not None and task.started is None:
             await self._network.detach(task_id)
@@ -485,6 +547,9 @@ class FakeEngine:
         await asyncio.gather(*map(self._settled, ended))
         live = [task.task_id for task in existing if task.task_id not in ended]
         self._network.take_over(live, self.name)
+        if self.name == DOCKER and self._host.daemon.state is not DaemonState.RUNNING:
+            unknown = Exit(exit_code=None, finished_at_ns=self._env.wall(), is_provisional=True)
+            return [replace(task, exit=task.exit and unknown) for task in existing]
         return existing
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
@@ -500,6 +565,13 @@ class FakeEngine:
     async def close(self) -> None:
         await self._network.close()
 
+    def _views(
+        self, task_id: TaskId, policy: StopPolicy | None
+    ) -> tuple[SimProcesses, SimContainer]:
+        host = self._host
+        stop = partial(host.signal, task_id, policy)
+        return SimProcesses(host, task_id, stop), SimContainer(host, self._env, task_id, stop)
+
     def _given(self, assignment: Assignment) -> dict[str, bytes]:
         run, files = assignment.spec.task.run, {}
         for use in (*run.configs, *run.secrets, *content_of(run.mounts)):
@@ -511,9 +583,7 @@ class FakeEngine:
 
     async def _ended(self, task: _Process) -> None:
         while task.state is ExistingState.RUNNING:
-            waiter: asyncio.Future[None] = asyncio.Future()
-            task.ended.append(waiter)
-            await waiter
+            await self._host.next_change(task.assignment.task.id)
         if task.state is ExistingState.ENDED:
             await self._settled(task.assignment.task.id)
 

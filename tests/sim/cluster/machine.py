@@ -249,10 +249,13 @@ class Worker:
                 backups=self.start_backup_job,
                 install=self.install,
                 copies={
-                    name: SimCopyStore(self.volumes, name, self.engines, engine.reach)
+                    name: SimCopyStore(
+                        self.volumes, name, self.engines, engine.reach, self.host.list_stray_mounts
+                    )
                     for name, engine in engines.items()
                 },
                 pings={DOCKER: engines[DOCKER].reach} if DOCKER in engines else {},
+                list_running=self.host.list_running,
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
             first_of(died),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from pathlib import Path
 
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.core.procstat import Stat, parse_stat
@@ -22,6 +23,20 @@ def read_stat(pid: int) -> Stat | None:
         return None
     finally:
         os.close(fd)
+
+
+def read_boot_id() -> str:
+    """Return the kernel's random ID for the current boot."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def is_namespace_init(pid: int) -> bool:
+    """Return whether a process is PID 1 of a nested PID namespace."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_bytes().splitlines()
+    except OSError:
+        return False
+    return any(line.startswith(b"NSpid:") and line.split()[2:][-1:] == [b"1"] for line in lines)
 
 
 def all_stats() -> list[Stat]:

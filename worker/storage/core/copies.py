@@ -95,12 +95,20 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
 
 
 class ForeignMount(Struct, frozen=True, kw_only=True):
-    """A mount of a running container that is not a task."""
+    """A mount of a running container that is not one of the agent's tasks."""
 
     volume: str = ""
-    """Empty for a bind mount."""
+    """Empty for a bind mount, and if `pid` is set."""
     directory: str = ""
     is_writable: bool = True
+    pid: int = 0
+    """The main process of a *stray*: a container that the engine does not list, or a task that the
+    agent has no record of.
+    """
+    task_name: str = ""
+    """The service and slot, if the container has another node's ID. That is either a former
+    identity of this machine, or a node of a local cluster, which shares the engine.
+    """
 
 
 class KnownCopy(Struct, frozen=True, kw_only=True):
@@ -282,13 +290,38 @@ def find_foreign_use(mounts: Iterable[ForeignMount], name: str, directory: str =
     """
     for mount in mounts:
         is_named = mount.volume == name
-        if is_named or (directory and f"{mount.directory}/".startswith(f"{directory}/")):
+        if not mount.task_name and (is_named or _is_inside(mount, directory)):
+            if mount.pid:
+                return _describe_stray(mount, name)
             hint = f"see 'docker ps -f volume={name}'" if is_named else f"it mounts {directory}"
             return (
                 f"{describe_name(name)} is in use by a container that Skep does not manage; stop "
                 f"that container ({hint})"
             )
     return ""
+
+
+def find_foreign_writer(mounts: Sequence[ForeignMount], copy: LocalCopy, task_name: str) -> str:
+    """Return why a task must not start writing to a volume, or "" if it may.
+
+    A container that the engine lists may have the volume's directory as a bind mount on purpose.
+    """
+    writable = [mount for mount in mounts if mount.is_writable]
+    for mount in writable:
+        if mount.pid and mount.task_name in ("", task_name) and _is_inside(mount, copy.directory):
+            return _describe_stray(mount, copy.name)
+    return find_foreign_use(writable, copy.name)
+
+
+def _is_inside(mount: ForeignMount, directory: str) -> bool:
+    return bool(directory) and f"{mount.directory}/".startswith(f"{directory}/")
+
+
+def _describe_stray(mount: ForeignMount, name: str) -> str:
+    return (
+        f"{describe_name(name)} is in use by a container that Skep has no record of; on the node, "
+        f"stop it with 'kill {mount.pid}', or with 'kill -KILL {mount.pid}' if it keeps running"
+    )
 
 
 def describe_name(name: str) -> str:

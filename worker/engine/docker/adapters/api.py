@@ -233,6 +233,13 @@ class DockerApi:
         """Send a DELETE request."""
         await self.read(path, "DELETE", deadline_s=WRITE_DEADLINE_S, **params)
 
+    async def ping(self, deadline_s: float | None = None) -> None:
+        """Raise Retryable unless the engine responds in time."""
+        try:
+            await self.read(ApiPath("_ping", versioned=False), deadline_s=deadline_s)
+        except ApiError as error:
+            raise Retryable(f"failed to ping the Docker engine: {error}") from error
+
     async def info(self) -> dict[str, Any]:
         """Return the engine's system information (GET /info)."""
         deadline_s = VERSION_DEADLINE_S if (await self.get_capabilities()).has_slow_info else None

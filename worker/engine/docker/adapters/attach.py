@@ -11,8 +11,8 @@ from skep.domain.messages.logs import LogStream
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.container import TrackedTask
 from skep.worker.engine.docker.adapters.execution import END_OF_INPUT, STDERR, STREAM_ERRORS
-from skep.worker.engine.docker.adapters.tasks import TrackedTask
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 

@@ -19,17 +19,22 @@ PROCESSES = Path("/proc")
 CONMON_CGROUP = "conmon"
 # Number of containers to cache, which is more than a node ever runs.
 CONTAINER_CACHE_SIZE = 1024
+# For cgroup v1 and v2: the directory of the hierarchy, and the file and value that thaw a cgroup.
+_FREEZERS = {"freezer": ("freezer", "freezer.state", "THAWED"), "": ("", "cgroup.freeze", "0")}
 
 
-def kill(container_id: str) -> int:
-    """Kill all processes in a container's cgroups and return how many were killed."""
-    count = 0
-    for proc_dir in PROCESSES.iterdir():
-        with contextlib.suppress(OSError):
-            if proc_dir.name.isdecimal() and container_id in (proc_dir / "cgroup").read_text():
-                os.kill(int(proc_dir.name), signal.SIGKILL)
-                count += 1
-    return count
+def thaw(container_id: str, pid: int) -> None:
+    """Resume a paused container, as the engine does before it stops one. Errors are ignored."""
+    for line in (kernelfiles.read(f"/proc/{pid}/cgroup") or "").splitlines():
+        _, controllers, path = line.split(":", 2)
+        # The process may be in a cgroup below the container's.
+        outer, found, inner = path.partition(container_id)
+        if found and controllers in _FREEZERS:
+            hierarchy, name, value = _FREEZERS[controllers]
+            directory = ROOT / hierarchy / f"{outer}{found}{inner.partition('/')[0]}".lstrip("/")
+            for cgroup in (directory, ROOT / hierarchy / path.lstrip("/")):
+                with contextlib.suppress(OSError), (cgroup / name).open("r+") as file:
+                    file.write(value)
 
 
 def kill_conmon(container_id: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from skep.domain.spec.storage import LOCAL, Mount
@@ -11,11 +11,13 @@ from skep.domain.storage import is_engine_generated
 from skep.domain.volumes import is_node_local
 from skep.errors import Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters import processes
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_storage_volume
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.docker.core.records import NODE_LABEL
+from skep.worker.engine.docker.core.records import NODE_LABEL, TASK_LABEL, is_helper
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy
 
 COPY_LABEL = "io.skep.copy"
@@ -25,9 +27,22 @@ _INSPECTED_LIMIT = 4
 
 
 class DockerVolumes:
-    """Implements `skep.worker.adapters.copies.EngineVolumes`."""
+    """Implements `skep.worker.adapters.copies.EngineVolumes`.
 
-    def __init__(self, env: Env, api: DockerApi) -> None:
+    `known_ids` returns the IDs of the containers that belong to known tasks.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        api: DockerApi,
+        work: BackgroundWork,
+        node_id: str,
+        known_ids: Callable[[], Collection[str]],
+    ) -> None:
+        self._work = work
+        self._node_id = node_id
+        self._known_ids = known_ids
         self._env = env
         self._api = api
 
@@ -54,18 +69,39 @@ class DockerVolumes:
         return [_describe(volume, users) for volume in volumes]
 
     async def list_foreign_mounts(self, volumes: Collection[str]) -> Sequence[ForeignMount]:
-        """Return the mounts of the running containers that are not tasks."""
+        """Return the mounts of the running containers that are not known tasks."""
         try:
-            mounts = await self._list_foreign(volumes)
+            mounts, strays = await self._list_foreign(volumes), await self._list_stray_mounts()
         except ApiError as error:
             raise Retryable(f"failed to list containers: {error}") from error
-        return [
+        return strays + [
             ForeignMount(
                 volume=mount.get("Name") or "",
                 directory=mount.get("Source") or "",
                 is_writable=mount.get("RW") is not False,
             )
             for _, mount in mounts
+        ]
+
+    async def _list_stray_mounts(self) -> list[ForeignMount]:
+        """Return the kernel's mounts of unlisted containers, and of tasks without a record."""
+        containers = await self._work.in_thread(processes.list_containers)
+        unknown = containers.keys() - self._known_ids()
+        listing = await self._api.get(ApiPath("containers", "json"), all=1) if unknown else ()
+        task_names = {}
+        for listed in listing:
+            labels = listed.get("Labels") or {}
+            if NODE_LABEL not in labels or is_helper(listed):
+                unknown.discard(listed["Id"])
+            elif labels[NODE_LABEL] != self._node_id:
+                name = labels.get("com.docker.swarm.task.name", "")
+                task_names[listed["Id"]] = name.removesuffix(f".{labels.get(TASK_LABEL)}") or "?"
+        return [
+            ForeignMount(
+                directory=path, is_writable=is_writable, pid=pid, task_name=task_names.get(id_, "")
+            )
+            for id_, pid in ((id_, containers[id_][0]) for id_ in sorted(unknown))
+            for path, is_writable in await self._work.in_thread(processes.list_mounts, pid)
         ]
 
     async def create(self, mount: Mount) -> None:

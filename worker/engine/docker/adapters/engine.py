@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import signal
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -23,6 +24,7 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import LOCAL
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine import supervision
 from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution
 from skep.worker.engine.adapters.http_prober import HttpProber
@@ -32,6 +34,7 @@ from skep.worker.engine.docker.adapters import cgroups, execution, probe, task_o
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.attach import ContainerAttachment
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
+from skep.worker.engine.docker.adapters.container import EngineContainer, TrackedTask
 from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
 from skep.worker.engine.docker.adapters.hooklog import open_merged_log
@@ -44,7 +47,7 @@ from skep.worker.engine.docker.adapters.preflight import PreflightChecker
 from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.probe import ContainerNetwork
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
-from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker, TrackedTask
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker
 from skep.worker.engine.docker.adapters.watch import ContainerWatcher
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.description import (
@@ -74,6 +77,7 @@ from skep.worker.engine.protocol import (
     NodeFacts,
     Prepared,
     Report,
+    RunningTask,
     Started,
     ignore_report,
 )
@@ -85,6 +89,8 @@ FIRST_LISTING_DEADLINE_S = 5.0
 CLOSE_DEADLINE_S = 5.0
 PRUNE_DEADLINE_S = 2.0
 PRUNE_PERIOD_S = 0.05
+# Bounds the wait for the engine's word on whether a task that must stop has started.
+CANCEL_START_DEADLINE_S = 5.0
 THREADS = 2
 # dockerd's error for a running container that it has lost track of.
 ID_IN_USE_ERROR = "id already in use"
@@ -115,8 +121,9 @@ class DockerEngine:
             )
             self.cleaner = Cleaner(api, env, label, config.cleanup)
         self.images = Images(api, env, self.cleaner)
-        self.volumes = DockerVolumes(env, api)
+        self.volumes = DockerVolumes(env, api, self._work, node_id, self._tasks.container_ids)
         self.watch = ContainerWatcher(api, env, f"{NODE_LABEL}={node_id}")
+        self.watch.on_disconnect = self._tasks.on_disconnect
         self._preflight = PreflightChecker(api, self._files, self._work)
         populator = Populator(api, self._work, config.filler)
         self._preparer = Preparer(
@@ -137,11 +144,8 @@ class DockerEngine:
         if not self._has_info:
             # dockerd responds to pings even while containerd is hung.
             await self.notes()
-            return
-        try:
-            await self._api.read(ApiPath("_ping", versioned=False))
-        except ApiError as error:
-            raise Retryable(f"failed to ping the Docker engine: {error}") from error
+        else:
+            await self._api.ping()
 
     async def notes(self) -> Pairs:
         """Return the engine's node attributes. Raises Retryable if the engine is unavailable."""
@@ -166,6 +170,9 @@ class DockerEngine:
             info = await self._api.info()
         except ApiError as error:
             raise Retryable(f"failed to get Docker engine info: {error}") from error
+        # A reload of the engine's configuration can change this at any time.
+        has_live_restore = capabilities.outlives_engine or bool(info.get("LiveRestoreEnabled"))
+        self._tasks.engine.has_live_restore = has_live_restore
         self.leftovers.data_paths = data_paths(info)
         if self.cleaner is not None:
             self.cleaner.data_paths = self.leftovers.data_paths
@@ -284,13 +291,15 @@ class DockerEngine:
         """Start a task's container. An exited task is not restarted; `wait` reports its exit."""
         task = self._get(task_id)
         if task.record.started is None:
+            # A request to an engine that hangs could not be withdrawn if the task must stop.
+            await self._api.ping()
             await self._work.run_shielded(f"docker-start-{task_id}", self._start(task))
         started = get_started(task.record)
         assert started is not None
         return started
 
     async def wait(self, task_id: TaskId) -> Exit:
-        """Wait for a task to exit. The wait continues while the engine is unavailable."""
+        """Wait for a task to exit, even while the engine is unavailable. See `Engine.wait`."""
         task = self._get(task_id)
         await task.ended.wait()
         if task.record.exit is None:
@@ -302,24 +311,20 @@ class DockerEngine:
         task = self._tasks.find(task_id)
         if task is None:
             return
-        async with task.lock:
-            if task.record.started is None and task.may_run:
-                await self._tasks.adopt_state(task)
-            if task.record.started is None:
-                await self._hooks.kill_steps(task)
-                await self._tasks.release(task_id)
-            if not task.is_running:
-                return
-            if task.stop is None or task.stopping is None or task.stopping.done():
-                task.is_stop_requested = True
-                prepared = StopPolicy(
-                    signal=task.record.stop_signal, grace_ns=task.record.stop_grace_ns
-                )
-                task.stop = TaskStop(policy or prepared, task.ended)
-                stopping = self._stop(task, task.stop)
-                task.stopping = self._work.spawn(f"docker-stop-{task_id}", stopping)
-            elif policy is not None:
-                task.stop.change(policy)
+        if task.record.started is None:
+            await self._cancel_start(task)
+        if not task.is_running:
+            return
+        if task.stop is None or task.stopping is None or task.stopping.done():
+            task.is_stop_requested = True
+            prepared = StopPolicy(
+                signal=task.record.stop_signal, grace_ns=task.record.stop_grace_ns
+            )
+            task.stop = TaskStop(policy or prepared, task.ended)
+            stopping = task.stop.run(task_id, self._stop_actions(task))
+            task.stopping = self._work.spawn(f"docker-stop-{task_id}", stopping)
+        elif policy is not None:
+            task.stop.change(policy)
         await asyncio.shield(task.stopping)
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
@@ -347,8 +352,7 @@ class DockerEngine:
     async def existing(self) -> Sequence[ExistingTask]:
         """Return all existing container tasks.
 
-        If the engine does not respond, the saved records are returned, and are reconciled by the
-        next container listing.
+        If the engine does not respond, the saved records are checked against the kernel only.
         """
         for record in await self._work.in_thread(self._files.read_records):
             if self._tasks.find(record.task_id) is None:
@@ -356,11 +360,19 @@ class DockerEngine:
         self._start_watching()
         with contextlib.suppress(TimeoutError):
             await self._env.clock.within(FIRST_LISTING_DEADLINE_S, self.watch.attempted.wait())
+        for task in self._tasks:
+            self._tasks.watch(task)
+        with contextlib.suppress(TimeoutError):
+            await self._env.clock.within(FIRST_LISTING_DEADLINE_S, self._wait_for_past_exits())
         tasks = [_to_existing_task(task.record) for task in self._tasks]
         live = [existing.task_id for existing in tasks if existing.state is not ExistingState.ENDED]
         self._network.take_over(live, DOCKER)
         self._tasks.is_reported = True
         return tasks
+
+    async def list_running(self) -> Sequence[RunningTask]:
+        """Return the tasks that have processes, without using the engine."""
+        return await self._tasks.list_running()
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = self._get(task_id)
@@ -415,6 +427,8 @@ class DockerEngine:
         self._prober.close()
         if self.cleaner is not None:
             await self.cleaner.close()
+        for task in self._tasks:
+            self._tasks.unwatch(task)
         long_running = [task.stopping for task in self._tasks] + [self._watching]
         for background in long_running:
             if background is not None:
@@ -440,6 +454,11 @@ class DockerEngine:
             if self.cleaner is not None:
                 self.cleaner.start()
 
+    async def _wait_for_past_exits(self) -> None:
+        for task in self._tasks:
+            if task.is_ending:
+                await task.ended.wait()
+
     async def _on_listing(self, listing: Sequence[dict[str, Any]]) -> None:
         await self._tasks.on_listing(listing)
         late, self._tasks.late = self._tasks.late, []
@@ -460,11 +479,12 @@ class DockerEngine:
 
     async def _start(self, task: TrackedTask) -> None:
         async with task.lock:
-            record = task.record
-            if record.started is not None:
+            if task.record.started is not None:
                 return
             await self._hooks.save_step_output(task)
             task.may_run = True
+            record = task.record = replace(task.record, is_start_withheld=False)
+            await self._work.in_thread(self._files.write, record)
             try:
                 await self._work.in_thread(self._files.link, record)
                 await self._api.start(record.container_id)
@@ -473,7 +493,7 @@ class DockerEngine:
                 if ID_IN_USE_ERROR in str(error):
                     # dockerd was killed after starting this container but before saving its state.
                     # It cannot start the container again while it is running.
-                    await self._kill_untracked(record)
+                    await self._tasks.kill_processes(record)
                 raise translate_error(error, "failed to start container") from error
             details = await self._tasks.inspect(record.container_id)
             state = details["State"] if details is not None else {}
@@ -481,31 +501,47 @@ class DockerEngine:
             if started is None:
                 # The container was removed right after it started.
                 started = Started(pid=0, started_at_ns=self._env.wall(), health=record.health)
-            task.record = replace(record, started=started)
+            task.has_died |= not is_live(state)
+            self._tasks.record_start(task, started)
             await self._work.in_thread(self._files.write, task.record)
             if record.steps:
                 self._work.spawn(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
-            if task.has_died or not is_live(state):
-                self._work.spawn(f"docker-end-{record.task_id}", self._tasks.record_exit(task))
+
+    async def _cancel_start(self, task: TrackedTask) -> None:
+        """Leave a task either started, or without processes. Raises Rejected or Retryable."""
+
+        async def ask_engine() -> None:
+            async with task.lock:
+                if task.record.started is None and task.may_run:
+                    await self._tasks.adopt_state(task)
+                if task.record.started is None:
+                    await self._hooks.kill_steps(task)
+
+        is_certain = True
+        try:
+            await self._env.clock.within(CANCEL_START_DEADLINE_S, ask_engine())
+        except (Retryable, TimeoutError):
+            is_certain = task.record.is_start_withheld and not task.lock.locked()
+        if task.record.started is not None:
+            return
+        if task.may_run or task.record.step_id:
+            await self._tasks.kill_processes(task.record)
+        if not is_certain:
+            raise Retryable("the Docker engine has not responded to a request to start the task")
+        await self._tasks.release(task.record.task_id)
 
     def _stop_actions(self, task: TrackedTask) -> StopActions:
-        record = task.record
+        container = EngineContainer(self._tasks.engine, task)
+        send = partial(supervision.send_signal, self._env.clock, task.processes, container)
 
-        async def send(name: str) -> None:
-            number = parse_signal(name or record.image_stop_signal, "stop_signal")
-            await self._api.kill(record.container_id, str(number))
+        async def inspect_again() -> None:
+            task.notify()
 
         return StopActions(
-            send,
-            kill=lambda: self._api.kill(record.container_id, "9"),
-            force=lambda: self._tasks.record_exit(task),
+            lambda name: send(parse_signal(name or task.record.image_stop_signal, "stop_signal")),
+            kill=lambda: send(signal.SIGKILL.value),
+            force=inspect_again,
         )
-
-    async def _stop(self, task: TrackedTask, stop: TaskStop) -> None:
-        try:
-            await stop.run(task.record.task_id, self._stop_actions(task))
-        except ApiError as error:
-            raise translate_error(error, "failed to stop container") from error
 
     async def _undo_prepare(self, task_id: TaskId) -> None:
         await self._tasks.release(task_id)
@@ -533,7 +569,7 @@ class DockerEngine:
                 await self._remove_containers(task_id)
                 await remove_scratch_volumes(self._api, task.record, retained_volumes)
                 if task.record.started is None and task.may_run:
-                    await self._kill_untracked(task.record)
+                    await self._tasks.kill_processes(task.record)
                 if task.record.exit is None:
                     await self._network.detach(task_id)
                 await self._work.in_thread(self._files.unlink, task.record.container_id)
@@ -551,17 +587,6 @@ class DockerEngine:
             await self._work.in_thread(cgroups.prune, cgroup_parent) and self._env.now() < deadline
         ):
             await self._env.clock.sleep(PRUNE_PERIOD_S)
-
-    async def _kill_untracked(self, record: ContainerRecord) -> None:
-        """Kill the processes of a container that is running but is reported as never started."""
-        if record.container_id:
-            count = await self._work.in_thread(cgroups.kill, record.container_id)
-            if count:
-                log.warning(
-                    "task=%s killed=%d why=dockerd lost track of the container",
-                    record.task_id,
-                    count,
-                )
 
     async def _remove_containers(self, task_id: TaskId) -> None:
         """Remove all of a task's containers, including any left by interrupted attempts."""

@@ -59,6 +59,11 @@ class ContainerPaths:
         """The secrets directory, which is on a tmpfs."""
         return self.run / self.node_id / "secrets"
 
+    @property
+    def running(self) -> Path:
+        """The directory with a copy of each running task's record, which lasts until a reboot."""
+        return self.run / self.node_id
+
 
 class ContainerFiles:
     """The container files of one node.
@@ -73,8 +78,17 @@ class ContainerFiles:
     def read_records(self) -> list[ContainerRecord]:
         """Return all readable container records, and quarantine unreadable ones.
 
-        A quarantined record can be recovered from its container's label.
+        A lost record is recovered from its copy, or later from its container's label.
         """
+        records = {record.task_id: record for record in self._read_saved()}
+        for path in self._paths.running.glob("*.json"):
+            with contextlib.suppress(OSError):
+                if (copy := decode_record(path.read_bytes())) and copy.task_id == path.stem:
+                    saved = records.get(copy.task_id)
+                    records[copy.task_id] = saved if saved and saved.started else copy
+        return list(records.values())
+
+    def _read_saved(self) -> list[ContainerRecord]:
         records, root = [], self._paths.directory
         with contextlib.suppress(FileNotFoundError):
             for directory in root.iterdir():
@@ -100,6 +114,7 @@ class ContainerFiles:
 
     def write(self, record: ContainerRecord) -> None:
         """Write a task's record. Raises Retryable on disk errors."""
+        self._write_copy(record.task_id, record if record.started and not record.exit else None)
         try:
             directory = self._ensure_directory(record.task_id)
             temporary = directory / (RECORD_FILE + ".new")
@@ -107,6 +122,16 @@ class ContainerFiles:
             temporary.rename(directory / RECORD_FILE)
         except OSError as error:
             raise Retryable(f"failed to write container record: {error}") from error
+
+    def _write_copy(self, task_id: str, record: ContainerRecord | None) -> None:
+        """Replace or remove the copy of a record. An agent without root has no copies."""
+        path = self._paths.running / f"{task_id}.json"
+        with contextlib.suppress(OSError):
+            path.unlink(missing_ok=True)
+            if record is not None:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.touch(mode=0o600)
+                path.write_text(encode_record(record))
 
     def write_files(
         self, task_id: str, files: Iterable[TaskFile], account: str, size_bytes: int
@@ -186,6 +211,7 @@ class ContainerFiles:
     def remove_task(self, task_id: str) -> None:
         """Remove all of a task's files."""
         self.remove_secrets(task_id)
+        self._write_copy(task_id, None)
         shutil.rmtree(self._paths.directory / task_id, ignore_errors=True)
 
     def _ensure_directory(self, task_id: str) -> Path:

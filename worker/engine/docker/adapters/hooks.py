@@ -26,10 +26,10 @@ from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.adapters import execution, probe
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.container import TrackedTask
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.hooklog import HookLog
 from skep.worker.engine.docker.adapters.logs import read_tail
-from skep.worker.engine.docker.adapters.tasks import TrackedTask
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.hooklines import BoundedOutput
 from skep.worker.engine.docker.core.paths import ApiPath
@@ -223,6 +223,8 @@ class HookRunner:
         async with task.lock:
             details = await self._inspect(name)
             if details["State"]["Status"] in ("created", "configured"):
+                task.record = replace(task.record, step_id=details["Id"])
+                await self._work.in_thread(self._files.write, task.record)
                 record = replace(task.record, container_id=details["Id"])
                 await self._work.in_thread(self._files.link, record)
                 await self._api.start(details["Id"])

@@ -247,6 +247,7 @@ class Preparer:
                 await self._create(name, body, record, capabilities)
         except ApiError as error:
             raise translate_error(error, "failed to create container") from error
+        record = replace(record, is_start_withheld=True)
         await self.work.in_thread(self.files.write, record)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
         if is_waiting and is_checkable:

@@ -30,6 +30,7 @@ from skep.worker.engine.docker.core.create import CGROUP_ROOTS
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
+from skep.worker.engine.docker.core.state import UNLISTED
 
 # The tail of the output usually contains the error and is shown to users.
 OUTPUT_LIMIT_BYTES = 400
@@ -67,7 +68,10 @@ async def run(
     try:
         response = await api.post(ApiPath("containers", container_id, "exec"), body)
     except ApiError as error:
-        if error.status in (CONFLICT, NOT_FOUND):
+        if error.status == NOT_FOUND:
+            # The container may be running nevertheless.
+            raise Retryable(f"{UNLISTED}; restart the service to replace it") from error
+        if error.status == CONFLICT:
             return NOT_RUNNING
         raise translate_error(error, "failed to run health check") from error
     exec_id, output = str(response["Id"]), bytearray()

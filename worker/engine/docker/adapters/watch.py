@@ -37,6 +37,8 @@ class ContainerWatcher:
         self._last_error = "not connected yet"
         self.attempted = asyncio.Event()
         """Set after the first connection attempt."""
+        self.on_disconnect: Callable[[], None] = lambda: None
+        """Called when the stream is closed or cannot be opened."""
 
     @property
     def unavailable_since(self) -> Monotonic | None:
@@ -56,6 +58,7 @@ class ContainerWatcher:
                 await self._list_and_watch(on_listing, on_event)
             except (ApiError, Retryable) as error:
                 self._last_error = str(error)
+                self.on_disconnect()
                 self.attempted.set()
             if self._unavailable_since is None:
                 self._unavailable_since, delay_s = self._env.now(), FIRST_DELAY_S

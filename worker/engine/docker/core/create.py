@@ -11,7 +11,7 @@ from skep.domain.ingress import has_default_user
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.engine import container_to_engine
-from skep.domain.options.templates import TemplateValues
+from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.own_names import find_own_names
 from skep.domain.rows.objects import default_hostname
 from skep.domain.rows.problems import ProblemCode
@@ -20,6 +20,7 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, RunSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
+from skep.domain.storage import writable_storage_of
 from skep.errors import Rejected
 from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.core.listeners import TASK_DNS
@@ -108,7 +109,18 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         has_ambient_capabilities=(
             has_default_user(inputs.assignment.spec) and inputs.run.container.runtime == RUNTIME
         ),
+        has_custom_runtime=inputs.run.container.runtime not in ("", RUNTIME),
+        storage=_list_storage(inputs),
     )
+
+
+def _list_storage(inputs: ContainerInputs) -> tuple[str, ...]:
+    # `inputs.run` has the engine's version of each mount, which may have another source.
+    spec = inputs.assignment.spec
+    if inputs.values is not None and spec.task.run.mounts:
+        run = expand_run(RunSpec(mounts=spec.task.run.mounts), inputs.values)
+        spec = replace(spec, task=replace(spec.task, run=run))
+    return tuple(storage.name for storage in writable_storage_of(spec) if storage.name)
 
 
 def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The record of each container, stored both in a file and in a container label.
 
-The file is used while dockerd is unavailable and after the container is removed. The label is used
-if the file is lost. If neither is readable, the container's other labels identify its task.
+The file is used while dockerd is unavailable and after the container is removed. If it is lost, a
+copy in /run or else the label is used. If none is readable, other labels identify the task.
 """
 
 from __future__ import annotations
@@ -36,6 +36,13 @@ class HookRecord(Struct, frozen=True, kw_only=True):
     exec_id: str
     reason: str | None = None
     """Failure reason: "" if the hook succeeded, and None while it is running."""
+
+
+class ProcessIdentity(Struct, frozen=True, kw_only=True):
+    """Distinguishes a process from all others that have had its PID."""
+
+    boot_id: str
+    start_ticks: int
 
 
 class ContainerRecord(Struct, frozen=True, kw_only=True):
@@ -73,6 +80,15 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """Whether the task's containers were removed to free disk space."""
     has_ambient_capabilities: bool = False
     """Whether Skep's runtime gives the container's capabilities to its user, who is not root."""
+    has_custom_runtime: bool = False
+    main_process: ProcessIdentity | None = None
+    """The identity of `started.pid`, or None if that process has never been visible."""
+    is_start_withheld: bool = False
+    """Whether it is certain that the engine has not been asked to start the container."""
+    step_id: str = ""
+    """ID of the pre-start container that was started last."""
+    storage: tuple[str, ...] | None = None
+    """The named volumes and host paths that the task can write to, or None if they are unknown."""
 
     @property
     def may_hold_data(self) -> bool:

@@ -19,6 +19,7 @@ from skep.worker.engine.protocol import Exit, Started
 # States of a container that is running or will resume on its own.
 LIVE = frozenset({"running", "paused", "restarting"})
 REMOVED_EXTERNALLY = "the container was removed outside of Skep"
+UNLISTED = "the Docker engine no longer lists the container"
 _INTERRUPTED = Cause(code=ProblemCode.INTERRUPTED)
 EXITED_WHILE_ENGINE_DOWN = Explanation(
     "the container exited while the Docker engine was down, which is expected without live-restore",

@@ -25,6 +25,7 @@ from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.http_prober import HttpProber
+from skep.worker.engine.adapters.procfs import read_boot_id
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import EXIT_KILLED
@@ -92,7 +93,7 @@ class ProcessEngine:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._root = root.absolute()
         self._env = env
-        self._boot_id = proc.read_boot_id()
+        self._boot_id = read_boot_id()
         shared = defaults.storage.places.shared if defaults.storage else ""
         self._tools = host.find_tools(defaults.launcher, shared)
         self._cgroups = cgroup.detect(cgroup_name)

@@ -20,6 +20,7 @@ from skep.domain.spec.service import RunSpec
 from skep.errors import Retryable
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
+from skep.worker.engine.adapters.procfs import read_boot_id
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import describe_exit
 from skep.worker.engine.process.adapters import files, pids, proc, programs, shim
@@ -174,7 +175,7 @@ def _read_main(path: Path) -> MainProcess | None:
 
 def _kill(mains: list[MainProcess]) -> None:
     """Kill the given processes and their children, ignoring those from a previous boot."""
-    boot_id = proc.read_boot_id()
+    boot_id = read_boot_id()
     try:
         proc.kill_sessions([main for main in mains if main.boot_id == boot_id])
     except TimeoutError as error:

@@ -21,6 +21,7 @@ from skep.worker.engine.adapters.procfs import (
     all_stats,
     open_if,
     open_unchanged,
+    read_boot_id,
     read_stat,
     send_signal,
 )
@@ -35,11 +36,6 @@ PROC = Path("/proc")
 KILL_ROUND_S = 1.0
 # Multiple rounds are needed for processes that fork faster than they are killed.
 KILL_ROUNDS = 20
-
-
-def read_boot_id() -> str:
-    """Return the kernel's random ID for the current boot."""
-    return (PROC / "sys/kernel/random/boot_id").read_text().strip()
 
 
 def read_startup_id() -> str:

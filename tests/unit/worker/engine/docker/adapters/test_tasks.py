@@ -11,8 +11,10 @@ import pytest
 from skep.domain.base import TaskId
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.dependencies import Dependencies
+from skep.worker.engine.docker.adapters.container import TrackedTask
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths
-from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker, TrackedTask
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker
+from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
@@ -94,6 +96,7 @@ def test_oom_event_after_exit_confirms_oom_kill(event: str, prefix: str, tmp_pat
         tasks, work = make_tasks(api, tmp_path)
         api.tasks, task = tasks, started_task()
         tasks.add(task)
+        tasks.watch(task)
         tasks.on_event({"Action": "die", "Actor": {"ID": CONTAINER}})
         await asyncio.wait_for(task.ended.wait(), DEADLINE_S)
         await work.close(1.0)
@@ -125,6 +128,9 @@ def test_start_event_after_exit_kills_only_running_container(
 class RunningContainerApi:
     """A fake engine API with one running container that has an unreadable record."""
 
+    async def get_capabilities(self) -> EngineCapabilities:
+        return EngineCapabilities(outlives_engine=True)
+
     async def inspect(self, container: str) -> dict[str, Any]:
         state = {"Status": "running", "StartedAt": "2026-12-22T10:00:00Z", "Pid": 7}
         return {"Id": container, "State": state, "Config": {"Labels": {NODE_LABEL: "n1"}}}
@@ -139,6 +145,8 @@ def test_container_found_after_tasks_were_reported_is_marked_late(
         tasks.is_reported = is_reported
         labels = {TASK_LABEL: "t1", RECORD_LABEL: "damaged"}
         await tasks.on_listing([{"Id": CONTAINER, "State": "running", "Labels": labels}])
+        for task in tasks:
+            tasks.unwatch(task)
         await work.close(1.0)
         return tasks
 

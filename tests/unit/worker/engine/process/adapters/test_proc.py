@@ -11,6 +11,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.worker.engine.adapters import procfs
+from skep.worker.engine.adapters.procfs import read_boot_id
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.core.records import MainProcess
 
@@ -29,7 +30,7 @@ def identity(pid: int) -> MainProcess:
     stat = procfs.read_stat(pid)
     assert stat is not None
     return MainProcess(
-        boot_id=proc.read_boot_id(),
+        boot_id=read_boot_id(),
         pid=pid,
         shim_pid=stat.parent,
         start_ticks=stat.start_ticks,
