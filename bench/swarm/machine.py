@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.listening import Listening
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Rejected
@@ -21,6 +22,8 @@ from skep.worker.engine.protocol import (
     LogQuery,
     LogReader,
     NodeFacts,
+    PortState,
+    PortWatch,
     Report,
     Started,
     ignore_report,
@@ -155,6 +158,12 @@ class SimulatedEngine:
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         return ""
+
+    async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
+        """Report that the task listens, which never changes."""
+        if watch.known is Listening.YES:
+            await asyncio.Future()
+        return PortState(ports=watch.ports, is_listening=True)
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         """Report the task as healthy."""

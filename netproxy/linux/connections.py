@@ -217,20 +217,19 @@ def _is_busy(address: str, select: SelectClients) -> bool:
     return any(_is_any_unanswered(family, inodes) for family, inodes in ambiguous.items())
 
 
-def list_clients(address: str) -> tuple[bool, list[Connection]]:
-    """Return whether a task listens on any port, and its inbound connections. Raises OSError.
+def list_clients(address: str) -> list[Connection]:
+    """Return a task's inbound connections. Raises OSError.
 
     The task is the one with `address`, or else the owner of the current namespace.
     """
     with contextlib.closing(Netlink(NETLINK_SOCK_DIAG)) as netlink:
         listeners = [s for s in _sockets(netlink, (LISTENING,), "") if s.host != TASK_DNS[0]]
         ports = {sock.port for sock in listeners}
-        clients = [
+        return [
             sock
             for sock in _sockets(netlink, OPEN, address)
             if sock.port in ports and (address or not sock.is_internal)
         ]
-    return any(address in ("", sock.host) for sock in listeners), clients
 
 
 def list_connections() -> list[Connection]:

@@ -68,7 +68,7 @@ class Gate:
         self._on_change = on_change
         self._queues: dict[tuple[NetworkId | None, int], _Queue] = {}
         self._waiting: set[object] = set()
-        # The connections that were waiting when a task was first known to listen.
+        # The connections that were waiting when a task became ready.
         self._backlog: set[object] | None = None
         self._hold_until = -math.inf
         self._updated = asyncio.Event()
@@ -86,7 +86,7 @@ class Gate:
     def is_holding(self) -> bool:
         """Whether new connections must come here, instead of going directly to the tasks.
 
-        This lasts until a task is known to listen and the earlier connections have been released.
+        This lasts until a task is ready and the earlier connections have been released.
         """
         is_released = self._backlog is not None and not self._backlog
         return self._env.now() < self._hold_until and not is_released
@@ -113,8 +113,7 @@ class Gate:
             self._hold_until = -math.inf  # Only the router can divide requests between revisions.
         elif self._hold_until == math.inf:
             self._hold_until = self._env.now() + self.settings.wake_timeout_ns / SECOND_NS
-            if self.settings.has_check:
-                self._backlog = set(self._waiting)
+            self._backlog = set(self._waiting)
         self._notify()
 
     def close(self) -> None:
@@ -167,8 +166,6 @@ class Gate:
                 self._backlog.discard(ticket)
             self._on_change()
         self.outcomes["forwarded"] += 1
-        if self._backlog is None and self.service.endpoints:
-            self._backlog = set(self._waiting)
         return result
 
     async def _dial(

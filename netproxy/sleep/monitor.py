@@ -231,11 +231,7 @@ class SleepMonitor:
         service_id = sleeper.gate.service.service_id
         timeout_s = sleeper.gate.settings.idle_timeout_ns / SECOND_NS
         tasks = tuple(
-            TaskActivity(
-                task_id=task_id,
-                is_idle=timer.is_idle(timeout_s),
-                is_listening=timer.latest.is_listening,
-            )
+            TaskActivity(task_id=task_id, is_idle=timer.is_idle(timeout_s))
             for task_id, timer in sleeper.tasks.items()
             if timer.latest is not None
         )

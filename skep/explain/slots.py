@@ -8,6 +8,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.ingress import survives_drain
 from skep.domain.members import drain_timeout_ns
 from skep.domain.options.constraints import is_met, parse_constraint
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import (
     Availability,
     Node,
@@ -234,11 +235,13 @@ def _diagnose_unknown(task: Task, service: Service, nodes: Mapping[NodeId, Node]
 def _diagnose_unready(
     what: str, task: Task, service: Service, nodes: Mapping[NodeId, Node]
 ) -> SlotProblem:
-    """Diagnose a task that fails its readiness check."""
+    """Diagnose a task that fails its readiness check, or has no check and does not listen."""
     output = task.status.message
+    has_check = task.status.listening is Listening.UNKNOWN
+    subject = "what its readiness check depends on" if has_check else "the service's ports"
     return (
         f"{_name_task(task, nodes)} {what} ({output}); it keeps running but receives no traffic",
-        "check what its readiness check depends on, and the logs: " + logs_command(service.name),
+        f"check {subject}, and the logs: " + logs_command(service.name),
     )
 
 

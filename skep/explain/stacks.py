@@ -70,6 +70,9 @@ def status_line(view: StackView) -> tuple[str, str]:
         title += f"; sleeping: {join_names(sleeping)}"
         if blocked := [service.name for service in continuous if find_wake_blocker(service)]:
             return "bad", f"Cannot wake: {join_names(blocked)}"
+    silent = [item.service.name for item in view.services if item.not_listening]
+    if silent and view.status is StackStatus.CONVERGED:
+        return "busy", f"{title}; not listening: {join_names(silent)}"
     match view.status:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
             return severity, title

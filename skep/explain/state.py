@@ -12,6 +12,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
 from skep.domain.tasktext import Text
 from skep.explain.canary import describe_release
+from skep.explain.listening import describe_unused_ports
 from skep.explain.memory import killed_text
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names, times
@@ -97,9 +98,10 @@ def describe_service(view: ServiceView) -> Description:
         title = "Degraded" if ProblemCode.DEGRADED in codes else title
     if view.service.is_sleeping and view.phase in _ASLEEP and not view.problems:
         severity, title = _ASLEEP[view.phase]
-    if (view.path_problems or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
+    warnings = tuple(filter(None, (*view.path_problems[:1], describe_unused_ports(view))))
+    if (warnings or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
         severity = "busy"
-    reasons += view.path_problems[:1]
+    reasons += warnings
     return Description("bad" if is_failing(view) else severity, title, "; ".join(reasons))
 
 

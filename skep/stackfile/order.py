@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from skep.domain.listening import find_awaited_ports
 from skep.domain.options.types import word
 from skep.domain.releases import STOP_AFTER_DISCONNECT_NS
 from skep.domain.spec.order import Condition, Dependency
@@ -210,10 +211,11 @@ def _reject_always_restart(fields: Fields, deploy: Fields, settings: Mapping[str
 
 
 def warn_missing_healthchecks(order: Order, services: Iterable[ServiceSpec]) -> None:
-    """Warn about `service_healthy` dependencies on services that have no health check."""
+    """Warn about `service_healthy` dependencies on services that have no check and no port."""
     health = {
         service.name: (service.task.run.ready_check or service.task.run.health, service.task.engine)
         for service in services
+        if find_awaited_ports(service) is None
     }
     for spec, cursor in order:
         if spec.condition is not Condition.HEALTHY or spec.on not in health:

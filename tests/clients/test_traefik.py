@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.clients.daemons import fetch, find_free_port, run_daemon
-from tests.clients.dockercli import IDLE, PLAIN, Docker
+from tests.clients.dockercli import PLAIN, Docker
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
 from tests.support.traefik import install_traefik
 
 SETTLED_S = 60.0
+SERVER = ("httpd", "-f", "-p", "8080")
 LABELS = {
     "traefik.http.routers.web.rule": "PathPrefix(`/`)",
     "traefik.http.services.web.loadbalancer.server.port": "8080",
@@ -67,7 +68,7 @@ def test_all_tasks_have_a_route(docker: Docker, traefik: Traefik) -> None:
         "--env=PASSWORD=hidden",
         *labels,
     )
-    docker("service", "create", "-d", "--name", "web", *options, BUSYBOX, *IDLE)
+    docker("service", "create", "-d", "--name", "web", *options, BUSYBOX, *SERVER)
     eventually(lambda: traefik.servers() == addresses(docker, 2), SETTLED_S)
     docker("service", "scale", "-d", "web=3")
     eventually(lambda: traefik.servers() == addresses(docker, 3), SETTLED_S)
@@ -89,7 +90,7 @@ def test_virtual_ip(docker: Docker, traefik: Traefik) -> None:
     docker("network", "create", "-d", "overlay", "front")
     labels = [*(f"--label={key}={value}" for key, value in LABELS.items())]
     options = (*PLAIN, *labels, "--label=traefik.swarm.lbswarm=true", "--network", "front")
-    docker("service", "create", "-d", "--name", "web", *options, BUSYBOX, *IDLE)
+    docker("service", "create", "-d", "--name", "web", *options, BUSYBOX, *SERVER)
     (vip,) = eventually(lambda: docker.inspect("service", "web")["Endpoint"].get("VirtualIPs"), 20)
     address = vip["Addr"].partition("/")[0]
     eventually(lambda: traefik.servers() == [f"http://{address}:8080"], SETTLED_S)

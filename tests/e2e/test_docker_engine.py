@@ -26,6 +26,7 @@ import pytest
 from skep.domain import ingress
 from skep.domain.base import SECOND_NS, TaskId, pairs, replace
 from skep.domain.messages.session import FileKind
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.container import ContainerSpec, Device, PullPolicy, Ulimit
 from skep.domain.spec.service import HealthCheck, Resources
@@ -35,11 +36,12 @@ from skep.domain.system_users import ROUTER_UID
 from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
+from skep.worker.engine.adapters import port_watcher
 from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ensure_tmpfs, unmount_tmpfs
 from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
-from skep.worker.engine.protocol import ExistingState, LogQuery
+from skep.worker.engine.protocol import ExistingState, LogQuery, PortWatch
 from tests.e2e.dockerbench import (
     ADDRESS,
     DEADLINE_S,
@@ -923,6 +925,36 @@ def test_router_binds_a_privileged_port_with_one_capability(
             await asyncio.sleep(0.01)
         assert pid is not None
         assert read_privileges(pid) == Privileges.confined(uid, "NET_BIND_SERVICE")
+
+    on_bench(tmp_path, docker, body)
+
+
+@pytest.mark.parametrize("network", ["skep", "host"])
+def test_container_is_watched_until_it_listens_and_until_it_stops(
+    tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch, network: str
+) -> None:
+    monkeypatch.setattr(port_watcher, "SWEEP_PERIOD_S", 0.01)
+    monkeypatch.setattr(port_watcher, "RELOAD_S", 0.01)
+
+    async def body(bench: Bench) -> None:
+        with socket.create_server(("", 0)) as free:
+            port = free.getsockname()[1]
+        wait = "until test -e /{}; do sleep 0.01; done"
+        script = (
+            f"{wait.format('go')}; httpd -f -p {port} & {wait.format('stop')}; kill $!; sleep 99"
+        )
+        container = ContainerSpec(network_mode="" if network == "skep" else network)
+        task = assignment(
+            "t1", "sh", "-c", script, container=container, on_network=network == "skep"
+        )
+        await bench.engine.prepare(task, NODE)
+        root = Path(f"/proc/{(await bench.engine.start(T1)).pid}/root")
+        watch = PortWatch(ports=(port,), address="", known=Listening.UNKNOWN)
+        assert not (await bench.engine.watch_ports(T1, watch)).is_listening
+        for name, known in (("go", Listening.AWAITED), ("stop", Listening.YES)):
+            (root / name).touch()
+            state = await bench.engine.watch_ports(T1, replace(watch, known=known))
+            assert state.is_listening == (name == "go")
 
     on_bench(tmp_path, docker, body)
 

@@ -83,6 +83,7 @@ SCENARIOS = {
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
     "canaries": "tests.sim.scenarios.canaries:canaries",
+    "listening": "tests.sim.scenarios.listening:listening",
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "recovery": "tests.sim.scenarios.recovery:recovery",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",

@@ -124,6 +124,13 @@ def test_canaries_keep_their_stable_tasks(jobs: dict[Job, Future[Any]], job: Job
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("listening", 0), ids=_name)
+def test_tasks_without_a_check_are_ready_when_they_listen(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("readiness", 0), ids=_name)
 def test_readiness_gates_traffic_and_never_stops_a_task(
     jobs: dict[Job, Future[Any]], job: Job

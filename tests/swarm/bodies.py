@@ -9,7 +9,8 @@ from tests.support.dockerd import BUSYBOX
 
 Body = dict[str, Any]
 
-IDLE = ["sleep", "10000"]
+# Skep waits for a task without a check to listen on its published port.
+IDLE = ["httpd", "-f", "-p", "80"]
 STACK = "com.docker.stack.namespace"
 SECOND_NS = 1_000_000_000
 TASKS_OF_WEB = '/tasks?filters={{"service":{{"web":true}}}}'

@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from skep.domain.base import TaskId
 from skep.domain.messages.session import Assignment
 from skep.domain.tasktext import error_text, quote
 from skep.errors import Rejected, Retryable
@@ -43,7 +44,16 @@ from skep.worker.engine.core.causes import cause_of, quote_error
 from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.core.quoted_values import remove_values
 from skep.worker.engine.network import TaskNetwork
-from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
+from skep.worker.engine.protocol import (
+    Engine,
+    Exit,
+    Healthy,
+    HookRun,
+    NodeFacts,
+    PortState,
+    Prepared,
+    Started,
+)
 from skep.worker.requests.exec import CheckVolumes
 
 log = logging.getLogger(__name__)
@@ -52,6 +62,7 @@ _SUMMARIES = dict.fromkeys((Call.PREPARE, Call.START), "the task could not be st
 # These calls wait for an unavailable engine, so that an outage does not use up their attempts.
 _STARTING_CALLS = frozenset({Call.PREPARE, Call.PRE_START, Call.START, Call.POST_START})
 
+Result = Prepared | Started | Exit | Healthy | PortState | str | None
 Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
 
 
@@ -88,12 +99,14 @@ class EngineCalls:
                 for check, task in self._probing.items()
                 if check is not Call.LEADER_PROBE or call is Call.REMOVE
             ]
+        elif call is Call.WATCH_PORTS and call in self._probing:
+            cancelled = [self._probing[call]]
         name = f"task/{effect.assignment.task.id}/{call.value}"
         task = self.env.spawn(name, self._run(effect, cancelled))
         match call:
             case Call.WAIT:
                 self._waiting = task
-            case _ if call in CHECK_CALLS:
+            case _ if call in CHECK_CALLS or call is Call.WATCH_PORTS:
                 self._probing[call] = task
             case _:
                 self._changing = task
@@ -146,7 +159,7 @@ class EngineCalls:
             return None
         return CallBlocked(effect.assignment.task.id, effect.call, describe_outage(outage))
 
-    async def _call(self, effect: StartCall) -> Prepared | Started | Exit | Healthy | str | None:
+    async def _call(self, effect: StartCall) -> Result:
         call, assignment = effect.call, effect.assignment
         task_id = assignment.task.id
         engine = self.engines.get(assignment.spec.task.engine)
@@ -160,10 +173,8 @@ class EngineCalls:
                     await self.network.check_ports(assignment.spec)
                 return await engine.start(task_id)
             case Call.WAIT:
-                exit_ = await engine.wait(task_id)
-                await self.copies.after_exit(task_id)
-                return exit_
-            case Call.PROBE | Call.READY_PROBE | Call.LEADER_PROBE:
+                return await self._wait(engine, task_id)
+            case Call.PROBE | Call.READY_PROBE | Call.LEADER_PROBE | Call.WATCH_PORTS:
                 return await self._probe(engine, effect)
             case Call.PREPARE:
                 return await self._prepare(engine, effect)
@@ -179,8 +190,17 @@ class EngineCalls:
                 await engine.remove(task_id, *effect.retained_volumes)
         return None
 
-    async def _probe(self, engine: Engine, effect: StartCall) -> str | Healthy | None:
+    async def _wait(self, engine: Engine, task_id: TaskId) -> Exit:
+        exit_ = await engine.wait(task_id)
+        if watching := self._probing.get(Call.WATCH_PORTS):
+            watching.cancel()
+        await self.copies.after_exit(task_id)
+        return exit_
+
+    async def _probe(self, engine: Engine, effect: StartCall) -> str | Healthy | PortState | None:
         task_id, check = effect.assignment.task.id, effect.health
+        if effect.watch is not None:
+            return await engine.watch_ports(task_id, effect.watch)
         assert check is not None, task_id
         await self.time.wait_to_check(effect.assignment.principal, check)
         if effect.call is Call.PROBE and (probe := builtin_equivalent(check, effect.assignment)):
@@ -253,9 +273,7 @@ class EngineCalls:
             )
 
 
-def _as_event(
-    effect: StartCall, result: Prepared | Started | Exit | Healthy | str | None
-) -> CallSucceeded | CallFailed:
+def _as_event(effect: StartCall, result: Result) -> CallSucceeded | CallFailed:
     """Return the event for a call's result. A string is the output of a failed check."""
     task_id, call = effect.assignment.task.id, effect.call
     if not isinstance(result, str):

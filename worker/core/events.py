@@ -16,7 +16,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.domain.tasktext import Text
 from skep.worker.core.state import Change
-from skep.worker.engine.protocol import Exit, Healthy, Prepared, Started
+from skep.worker.engine.protocol import Exit, Healthy, PortState, PortWatch, Prepared, Started
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class Call(enum.Enum):
 
     PRE_START, POST_START and PRE_STOP run the service's hooks. DRAIN waits until the task has no
     in-flight requests. PROBE, READY_PROBE and LEADER_PROBE run the health, readiness and leader
-    checks.
+    checks. WATCH_PORTS waits until a task without a check starts or stops listening.
     """
 
     PREPARE = "prepare"
@@ -46,6 +46,7 @@ class Call(enum.Enum):
     PROBE = "probe"
     READY_PROBE = "ready_probe"
     LEADER_PROBE = "leader_probe"
+    WATCH_PORTS = "watch_ports"
     DRAIN = "drain"
     PRE_STOP = "pre_stop"
     STOP = "stop"
@@ -65,7 +66,7 @@ class CallSucceeded:
 
     task_id: TaskId
     call: Call
-    result: Prepared | Started | Exit | Healthy | Text | None = None
+    result: Prepared | Started | Exit | Healthy | PortState | Text | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +216,8 @@ class StartCall:
     health: HealthCheck | None = None
     retained_volumes: tuple[str, ...] = ()
     is_repeated: bool = False
+    watch: PortWatch | None = None
+    """The request of WATCH_PORTS, which replaces any earlier one."""
 
 
 @dataclass(frozen=True, slots=True)

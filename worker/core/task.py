@@ -13,7 +13,8 @@ from dataclasses import replace as replaced
 from functools import partial
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.session import Assignment
+from skep.domain.messages.session import ORPHANED, Assignment
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import (
@@ -27,7 +28,7 @@ from skep.domain.rows.states import (
     order,
 )
 from skep.domain.tasktext import Text, join_text
-from skep.worker.core import addresses, copies, stopping
+from skep.worker.core import addresses, copies, listening, stopping
 from skep.worker.core.calls import CHECK_CALLS, Calls
 from skep.worker.core.checks import TaskChecks
 from skep.worker.core.events import (
@@ -58,7 +59,7 @@ from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
 from skep.worker.engine.core.causes import classify_health_failure
-from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Prepared, Started
+from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, PortState, Prepared, Started
 
 _STOP_CAUSE_BY_CALL = {
     Call.PREPARE: StopCause.UNPREPARED,
@@ -116,6 +117,8 @@ class TaskMachine:
         self._signaled_at: float | None = None
         self._exit: Exit | None = None
         self._program: Started | None = None
+        self._listen_since: float | None = None
+        """For a started task without a check, the time from which it could have listened."""
         self._hooks_done: set[Call] = set()
         self._warning: Text = ""
         self._checks = TaskChecks()
@@ -186,14 +189,14 @@ class TaskMachine:
                     self._handle_exit(at, exit_)
             case CallSucceeded(_, call, result) if call in CHECK_CALLS:
                 self._calls.record_success(call)
-                assert not isinstance(result, Prepared | Started | Exit), call
+                assert not isinstance(result, Prepared | Started | Exit | PortState), call
                 self._probed(at, call, result)
             case CallSucceeded(_, call, result):
                 self._succeeded(at, call, result)
         return self._flush(at)
 
     def assign(self, at: EventTime, assignment: Assignment) -> list[TaskEffect]:
-        """Update the task's desired state, volumes, expected copies, addresses and stop policy.
+        """Update the task's desired state, volumes, expected copies, addresses and policies.
 
         The changes also apply to a shutdown in progress. The rest of an assignment is immutable.
         """
@@ -214,6 +217,8 @@ class TaskMachine:
                 if call in self._calls.busy:
                     extension_s = timeout_s(updated) - timeout_s(previous)
                     self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + extension_s - at.now)
+        if assignment.listen != self.assignment.listen and assignment.task.revision != ORPHANED:
+            self._set_listen_policy(at, assignment)
         if assignment.task.kill_delay_ns is not None:
             self._schedule_kill(at, assignment.task)
         return self.set_desired(at, assignment.task.desired_state)
@@ -369,7 +374,9 @@ class TaskMachine:
 
     def _succeeded(self, at: EventTime, call: Call, result: object = None) -> None:
         self._calls.record_success(call)
-        if isinstance(result, Prepared):
+        if isinstance(result, PortState):
+            self._ports_changed(at, result)
+        elif isinstance(result, Prepared):
             self._update_status(volumes=result.volumes)
         if self.is_finished and call is not Call.REMOVE:
             return
@@ -408,6 +415,9 @@ class TaskMachine:
         call, reason, is_retryable = failure.call, failure.reason, failure.is_retryable
         self._calls.busy.discard(call)
         self._trace(at, f"{call.value} failed: {reason}")
+        if call is Call.WATCH_PORTS:
+            self._watch_failed(at, failure)
+            return
         if call in CHECK_CALLS:
             # A check that has never passed fails instead, as waiting would only stall a rollout.
             if is_retryable or (failure.is_not_executable and self._checks.has_passed(call)):
@@ -459,12 +469,14 @@ class TaskMachine:
             self._start_checks(at, started, at.now - age_s)
 
     def _start_checks(self, at: EventTime, started: Started, since: float) -> None:
-        """Start the health and readiness checks, or mark the task as running if it has neither."""
+        """Start the health and readiness checks, or wait for a listener if there are none."""
         process = {"pid": started.pid, "container_id": started.container_id}
         status = self._checks.start(self.assignment, started, self.status, since)
         has_readiness = self._checks.tracker(Call.READY_PROBE) is not None
         if self._checks.health is None and not has_readiness:
-            self._become_running(at, TaskReason.STARTED, **process)
+            self._listen_since = since
+            status = listening.begin(self.assignment.listen, replace(self.status, **process))
+            self._apply_listening(at, status)
             return
         self._change_status(replace(status, **process))
         self._schedule_check(at, Call.PROBE)
@@ -472,13 +484,56 @@ class TaskMachine:
             delay_s = 0.0 if self.assignment.spec.can_sleep else FIRST_CHECK_DELAY_S
             self._schedule(at, Call.READY_PROBE, max(0.0, since + delay_s - at.now))
 
-    def _become_running(
-        self, at: EventTime, reason: TaskReason, why: str = "", /, **process: object
-    ) -> None:
+    def _become_running(self, at: EventTime, reason: TaskReason, why: str = "") -> None:
         if self.status.state is TaskState.STARTING:
-            self._transition(at, TaskState.RUNNING, why or reason.value, reason=reason, **process)
+            self._transition(at, TaskState.RUNNING, why or reason.value, reason=reason)
+
+    def _apply_listening(self, at: EventTime, status: TaskStatus, *, watch: bool = True) -> None:
+        """Set the status of a task without a check, and keep watching its ports."""
+        if status.state is TaskState.STARTING and status.listening is not Listening.AWAITED:
+            self.status = status
+            self._become_running(at, TaskReason.STARTED)
         else:
-            self._update_status(**process)
+            self._change_status(status)
+        if watch:
+            self._watch_ports(at)
+
+    def _get_listen_age_s(self, at: EventTime) -> float | None:
+        """Return how long the task has had to listen, or None if its listeners are irrelevant."""
+        if self._listen_since is None or self._stop is not None or self.is_finished:
+            return None
+        return at.now - self._listen_since
+
+    def _watch_ports(self, at: EventTime) -> None:
+        if self.assignment.listen and (age_s := self._get_listen_age_s(at)) is not None:
+            self._calls.start(Call.WATCH_PORTS)
+            watch = listening.build_watch(self.assignment, self.status, age_s)
+            self._effects.append(StartCall(Call.WATCH_PORTS, self.assignment, watch=watch))
+
+    def _ports_changed(self, at: EventTime, state: PortState) -> None:
+        policy, age_s = self.assignment.listen, self._get_listen_age_s(at)
+        if policy is None or age_s is None or state.ports != policy.ports:
+            return
+        status = listening.record_state(policy, self.status, state, age_s)
+        if error := listening.find_failure(policy, status, state, age_s):
+            self._abort(at, error)
+        else:
+            self._apply_listening(at, status)
+
+    def _watch_failed(self, at: EventTime, failure: CallFailed) -> None:
+        if self._get_listen_age_s(at) is None:
+            return
+        delay_s = self._calls.record_failure(failure.call, is_retryable=failure.is_retryable)
+        if delay_s is None:
+            self._apply_listening(at, listening.forget(self.status), watch=False)
+        else:
+            self._schedule(at, failure.call, delay_s)
+
+    def _set_listen_policy(self, at: EventTime, latest: Assignment) -> None:
+        has_new_ports = listening.get_ports(latest) != listening.get_ports(self.assignment)
+        self.assignment = replace(self.assignment, listen=latest.listen)
+        if has_new_ports and self._get_listen_age_s(at) is not None:
+            self._apply_listening(at, listening.begin(latest.listen, listening.forget(self.status)))
 
     def _is_checking(self, call: Call) -> bool:
         """Return whether a check still applies. Only the leader check outlasts a stop request."""
@@ -541,6 +596,8 @@ class TaskMachine:
                 self._start(at)
             case Call.STOP:
                 self._stop_process(at)
+            case Call.WATCH_PORTS:
+                self._watch_ports(at)
             case _:
                 self._call(call)
         if call is Call.DRAIN:
@@ -573,6 +630,9 @@ class TaskMachine:
         ):
             self._await_exit_code(at, exit_)
             return
+        if self._stop is None and self.status.listening is Listening.AWAITED:
+            # Not every service that declares a port is a server, so the exit code decides.
+            self._become_running(at, TaskReason.STARTED, "exited before listening")
         is_overdue = stopping.is_overdue(self.assignment, self._signaled_at, at.now)
         lost = lost or self.stop_reason
         final = final_status(self.status.state, self._stop, exit_, lost, is_overdue=is_overdue)

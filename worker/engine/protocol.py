@@ -14,6 +14,7 @@ from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.session import Assignment, RegistryCredentials
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.problems import Cause
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import ImageName
@@ -83,6 +84,30 @@ class Healthy(Struct, frozen=True, kw_only=True):
     """
 
     written_file: Text
+
+
+class PortWatch(Struct, frozen=True, kw_only=True):
+    """A request to wait until a task starts or stops listening."""
+
+    ports: tuple[int, ...]
+    """The TCP ports, any of which counts. If empty, every port counts."""
+    address: str
+    """The task's address in the relay data plane, or "" if a listener on any address counts."""
+    known: Listening
+    """The state that the caller knows. If it is UNKNOWN, the request returns immediately."""
+    age_s: float = 0.0
+    """How long the task has been expected to listen. Younger tasks are inspected more often."""
+    timeout_s: float | None = None
+    """How long to wait for a task that is AWAITED."""
+
+
+class PortState(Struct, frozen=True, kw_only=True):
+    """Whether a task listens on one of the `ports`, at an address that its clients can reach."""
+
+    ports: tuple[int, ...]
+    is_listening: bool
+    unreachable_address: str = ""
+    """Otherwise, an address on which it listens in vain, such as "127.0.0.1"."""
 
 
 class ExistingState(enum.Enum):
@@ -366,6 +391,15 @@ class Engine(Protocol):
 
         Raises:
             Retryable: The check could not be started, which implies nothing about the task.
+        """
+
+    async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
+        """Wait until a task's listeners differ from the known state, or the timeout expires.
+
+        The caller cancels the call when the task exits.
+
+        Raises:
+            Rejected: The task's sockets cannot be inspected on this node.
         """
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:

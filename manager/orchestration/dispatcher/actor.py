@@ -80,6 +80,7 @@ from skep.manager.orchestration.dispatcher.session import (
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.identity.core.joining import record_bootstrap_worker
 from skep.manager.orchestration.mesh import list_manager_addresses
+from skep.manager.orchestration.services.listening import affects_ports
 from skep.manager.orchestration.services.revisions import affects_stopping
 from skep.runtime.actor import Actor, Mailbox
 from skep.runtime.env import Env, SendReply, Stream, Timer
@@ -456,8 +457,8 @@ class Dispatcher(Actor[Tick]):
                 case Task(node_id=node_id) as task if node_id in self._sessions:
                     if affects_worker(task, change.old):
                         self._sessions[node_id].changed()
-                case Service() as service if isinstance(change.old, Service) and affects_stopping(
-                    change.old, service
+                case Service() as service if isinstance(change.old, Service) and (
+                    affects_stopping(change.old, service) or affects_ports(change.old, service)
                 ):
                     for task in self._store.tables.tasks_of_service(service.id, include_extra=True):
                         if task.node_id in self._sessions:

@@ -22,9 +22,9 @@ async def take_sample(
     """
 
     def measure() -> Sample:
-        is_listening, clients = list_clients(address)
+        clients = list_clients(address)
         ends = frozenset((item.port, item.remote_host, item.remote_port) for item in clients)
-        return Sample(count_opened(), ends, is_listening)
+        return Sample(count_opened(), ends)
 
     try:
         return await asyncio.to_thread(run_inside, namespace, measure)

@@ -16,7 +16,6 @@ class Sample(NamedTuple):
     """A counter that changes with every new connection or request, except for health checks."""
     connections: frozenset[Hashable] = frozenset()
     """The open connections. In the relay data plane, they include running health checks."""
-    is_listening: bool = False
 
 
 def sample_period_s(idle_timeout_s: float) -> float:

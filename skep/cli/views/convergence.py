@@ -22,7 +22,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, ProblemCode
 from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
-from skep.explain import canary, jobs, remedies, state
+from skep.explain import canary, jobs, listening, remedies, state
 from skep.explain.advice import as_advice
 from skep.explain.conditions import describe_status
 from skep.explain.sleep import find_wake_blocker
@@ -163,6 +163,11 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
     for view in views:
         if reason := find_wake_blocker(view.service):
             lines.append(f"warning: {view.service.name} cannot wake: {reason}")
+        if unused := listening.describe_unused_ports(view):
+            lines.append(
+                f"warning: {view.service.name}: {unused}; continued without waiting any longer; "
+                + listening.ADVICE
+            )
         for problem in view.path_problems:
             affected.setdefault(problem, []).append(view.service.name)
     lines += [

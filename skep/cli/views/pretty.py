@@ -31,6 +31,7 @@ from skep.explain import canary, datapaths, jobs, outages, state
 from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
 from skep.explain.interruptions import describe_policy
+from skep.explain.listening import describe_unused_ports
 from skep.explain.text import ago, printable
 from skep.listing.services import ports_text
 
@@ -86,8 +87,9 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
         settings = ((key.partition(".")[2] or "enabled", text) for key, text in backup_fields(spec))
         yield from label_lines("Backup", tuple(settings))
     yield 0, "Revision", str(service.revision)
-    for problem in (*state.problems(view), *view.path_problems):
-        yield 0, "Problem", problem
+    for problem in (*state.problems(view), *view.path_problems, describe_unused_ports(view)):
+        if problem:
+            yield 0, "Problem", problem
     if service.update is not None:
         yield from _update(service.update)
         yield (

@@ -353,6 +353,10 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """Whether a canary or blue-green release has started its tasks, and continues only when a user
     promotes or aborts it.
     """
+    not_listening: int = 0
+    """Number of tasks without a check that count as running, although they have never listened on
+    a port that the service declares.
+    """
 
 
 class StackStatus(enum.Enum):

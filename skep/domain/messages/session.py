@@ -26,6 +26,7 @@ from skep.domain.messages.logs import LogLine
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.principal import Principal
 from skep.domain.rows.copies import CopyReport, ExpectedCopy
+from skep.domain.rows.listening import ListenPolicy
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.outages import NodeOutage, OutageReport
@@ -208,6 +209,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The copies of the task's local storage that the leader has recorded on the node."""
     staggers_kills: bool = False
     """Whether the leader sets `Task.kill_delay_ns` when the task becomes unhealthy."""
+    listen: ListenPolicy | None = None
+    """How to wait for the task to listen, unless its image has a health check."""
 
 
 class FileKind(enum.Enum):

@@ -14,8 +14,6 @@ class SleepSettings(Struct, frozen=True, kw_only=True):
 
     idle_timeout_ns: int
     wake_timeout_ns: int
-    has_check: bool = False
-    """Whether tasks pass a check before they become endpoints. Otherwise, they may not listen."""
     confirmation: int = 0
     """If set, nodes measure the service's tasks again, and include this number in their report."""
 
@@ -26,7 +24,6 @@ class TaskActivity(Struct, frozen=True, kw_only=True):
     task_id: TaskId
     is_idle: bool = False
     """Whether the task has had neither a new nor an open connection for the idle timeout."""
-    is_listening: bool = False
 
 
 class ServiceActivity(Struct, frozen=True, kw_only=True):

@@ -41,6 +41,7 @@ from skep.domain.rows.copies import (
 )
 from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.holds import ServiceHold, VolumeLock
+from skep.domain.rows.listening import Listening, ListenRecord
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
 from skep.domain.rows.problems import Cause, TaskReason
@@ -385,6 +386,8 @@ class Revision(Object, frozen=True, kw_only=True):
     """The user who first submitted the spec as a whole, including its ports, routes and labels.
     Whoever scales, restarts or restores it does not become its author.
     """
+    listeners: ListenRecord | None = None
+    """For a task revision without a check, whether its tasks have listened on their ports."""
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):
@@ -424,7 +427,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     is_exit_unobserved: bool = False
     """Whether the task exited while its agent was not running, possibly because of a reboot."""
     is_ready: bool = True
-    """False if the task has a readiness check that is failing or has not passed yet."""
+    """False if the task's readiness check is failing or has not passed yet; see `listening`."""
     is_leader: bool = False
     """Whether the task's leader check is passing. See `skep.domain.members.find_leader`."""
     awaits_readiness: bool = False
@@ -435,6 +438,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """Whether the last result of a check has expired, or the node cannot report the task's status.
     `is_healthy`, `is_ready` and `is_leader` then hold the last known values.
     """
+    listening: Listening = Listening.UNKNOWN
+    """For a task without a check, whether it listens. This determines `is_ready`."""
 
     @property
     def is_unready(self) -> bool:

@@ -139,4 +139,4 @@ class Problem(Struct, frozen=True, kw_only=True):
     its latest revision.
     """
     is_unready: bool = False
-    """Whether the slots are healthy but fail their readiness check, whose output is in `text`."""
+    """Whether the slots are healthy but not ready, for the reason in `text`."""

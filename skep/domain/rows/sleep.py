@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Struct, TaskId
+from skep.domain.base import Struct
 
 
 class SleepStep(enum.Enum):
@@ -34,7 +34,5 @@ class SleepStatus(Struct, frozen=True, kw_only=True):
     blocker: str = ""
     """The problem with a node that keeps the service awake, if any."""
     failure: WakeFailure | None = None
-    listening_tasks: tuple[TaskId, ...] = ()
-    """While a backup needs the service, the tasks that listen on a TCP port."""
     wake_blocker: str = ""
     """While the service sleeps, why no node could run its task, or "" if one could."""

@@ -8,6 +8,8 @@ under a shim. Each incarnation of the agent uses it through a `FakeEngine`, whic
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import signal
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,6 +19,7 @@ from random import Random
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.listening import Listening
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy, stop_policy
@@ -25,6 +28,7 @@ from skep.domain.tasktext import Text
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine import supervision
+from skep.worker.engine.adapters.port_watcher import RELOAD_S, SWEEP_PERIOD_S
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import (
@@ -36,6 +40,8 @@ from skep.worker.engine.protocol import (
     LogQuery,
     LogReader,
     NodeFacts,
+    PortState,
+    PortWatch,
     Prepared,
     Report,
     RunningTask,
@@ -76,6 +82,7 @@ class TaskBehavior:
     crash_rate: float = 0.0
     ignores_signal: float = 0.0
     sick: float = 0.0
+    listen_s: float = 0.0  # The longest time that a task without a check takes to listen.
     unkillable_s: float = 0.0  # How long a process outlives SIGKILL, as in uninterruptible I/O.
 
 
@@ -91,6 +98,9 @@ class _Process:
     is_stopping: bool = False
     is_recorded: bool = True
     """Whether the agent's engine has a record of it."""
+    is_listening: bool = False
+    """Whether the process accepts connections on its service's ports."""
+    listeners_changed: asyncio.Event = field(default_factory=asyncio.Event)
     hooks: dict[str, str | None] = field(default_factory=dict)
     """Error of each hook: "" on success, and None while it is running."""
     sick_at: float | None = None
@@ -116,6 +126,8 @@ class EngineHost:
     behavior: TaskBehavior = field(default_factory=TaskBehavior)
     is_ready: Callable[[Assignment], bool] = lambda _: True
     is_leader: Callable[[Assignment], bool] = lambda _: False
+    listen_delay_s: Callable[[Assignment], float] = lambda _: 0.0
+    """Returns how long a new process takes to listen, which is `math.inf` if it never does."""
     execute: Callable[[Assignment], Awaitable[Execution]] | None = None
     ends_runs: bool = True
     """Whether the tasks of jobs and one-off runs exit by themselves."""
@@ -279,6 +291,7 @@ class EngineHost:
         task.started = Started(pid=self._next_pid, started_at_ns=self._wall_ns())
         self.world.trace.note("engine", f"{self.machine} starts {task_id}")
         self._schedule_crash(task_id)
+        self._schedule_listening(task_id, task.assignment)
         if bad is not None:
             self._schedule_release_failure(task_id, task, bad)
         elif task.assignment.task.run and self.ends_runs:
@@ -321,6 +334,8 @@ class EngineHost:
     def responds(self, task_id: TaskId) -> bool:
         """Return whether a live task serves requests, as far as its health check could tell."""
         task = self._tasks[task_id]
+        if not task.is_listening:
+            return False
         is_ill = task.sick_at is not None and task.sick_at <= self.world.now()
         return not is_ill or task.assignment.spec.task.run.health is None
 
@@ -375,6 +390,23 @@ class EngineHost:
         for task_id in sorted(self.running()):
             self._schedule_crash(task_id)
 
+    def set_listening(self, task_id: TaskId, is_listening: bool) -> None:
+        """Open or close the listening sockets of a running task."""
+        task = self._tasks.get(task_id)
+        if task is not None and task.state is ExistingState.RUNNING:
+            task.is_listening = is_listening
+            task.listeners_changed.set()
+            task.listeners_changed = asyncio.Event()
+
+    def _schedule_listening(self, task_id: TaskId, assignment: Assignment) -> None:
+        delay_s = self.listen_delay_s(assignment)
+        if self.behavior.listen_s and assignment.listen is not None:
+            delay_s += self.rng.uniform(0.0, self.behavior.listen_s)
+        if not delay_s:
+            self.set_listening(task_id, True)
+        elif delay_s < math.inf:
+            self.world.after(delay_s, lambda: self.set_listening(task_id, True))
+
     def _schedule_release_failure(self, task_id: TaskId, task: _Process, bad: Bad) -> None:
         """Schedule the failure of a bad release."""
         late_s = self.rng.uniform(*LATE_S)
@@ -398,7 +430,7 @@ class EngineHost:
         task = self._tasks.get(task_id)
         if task is None or task.state is not ExistingState.RUNNING:
             return
-        task.state = ExistingState.ENDED
+        task.state, task.is_listening = ExistingState.ENDED, False
         self._kill_hooks(task)
         task.exit = Exit(exit_code=exit_code, finished_at_ns=self._wall_ns(), reason=reason)
         self.world.trace.note("engine", f"{self.machine} {task_id} ended {exit_code}")
@@ -532,6 +564,24 @@ class FakeEngine:
             return "the task is not running"
         passes = host.is_ready if health.test == READY_CHECK.test else host.is_leader
         return None if passes(task.assignment) else "exit code 1"
+
+    async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
+        task, clock = self._host.find(task_id), self._env.clock
+        if task is None:
+            raise Rejected(f"task {task_id} is not prepared")
+
+        async def wait_for_change(task: _Process) -> None:
+            while task.is_listening == (watch.known is Listening.YES):
+                await task.listeners_changed.wait()
+                if watch.known is Listening.YES:
+                    await clock.sleep(SWEEP_PERIOD_S + RELOAD_S)
+
+        if watch.timeout_s is not None and not task.is_listening:
+            with contextlib.suppress(TimeoutError):
+                await clock.within(watch.timeout_s, wait_for_change(task))
+        elif watch.known is not Listening.UNKNOWN:
+            await wait_for_change(task)
+        return PortState(ports=watch.ports, is_listening=task.is_listening)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         host = self._host

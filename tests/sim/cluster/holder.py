@@ -37,7 +37,7 @@ class FakeSockets:
 
     async def sample_task(self, task: Endpoint) -> Sample | None:
         connections = frozenset(self.connections[task.task_id])
-        return Sample(self.opened[task.task_id], connections, True) if self.can_measure else None
+        return Sample(self.opened[task.task_id], connections) if self.can_measure else None
 
     async def count_entries(self, services: Sequence[ServiceEndpoints]) -> Mapping[ServiceId, int]:
         return {service.service_id: 0 for service in services}

@@ -107,7 +107,6 @@ async def falling_asleep(world: World) -> None:
         cluster = SimCluster(world)
         client, web = await start_cluster(cluster), SleepClients(cluster, "web")
         spec = with_value(sleeper("web", 80, 8), "task.placement.constraints", ("node.id==w1",))
-        # Without a check, each node would send its first connection through the holder anyway.
         await client.services.create(with_value(spec, "task.run.ready", READY_CHECK))
         await wait_for_services(cluster)
         for number in range(4):

@@ -34,6 +34,7 @@ from skep.domain.messages.session import (
     WorkerMessage,
 )
 from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState, desired_order
@@ -55,6 +56,8 @@ from skep.worker.engine.protocol import (
     LogChunk,
     LogQuery,
     NodeFacts,
+    PortState,
+    PortWatch,
     Report,
     Started,
     ignore_report,
@@ -245,6 +248,11 @@ class FakeEngine:
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         await self._begin("probe", task_id)
         return self._machine.probe_failures.get(task_id)
+
+    async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
+        if watch.known is Listening.YES:
+            await asyncio.Future()
+        return PortState(ports=watch.ports, is_listening=True)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         await self._begin(run.name, task_id)

@@ -13,7 +13,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from skep.errors import Retryable
 from skep.worker.engine.core.listeners import (
@@ -49,6 +49,17 @@ class ProbedTask:
     """A cache of the listening sockets that were found to belong to the task."""
 
 
+class Descriptor(NamedTuple):
+    """A process's file descriptor."""
+
+    pid: int
+    number: str
+
+    def read_target(self) -> str:
+        """Return what the descriptor refers to, such as "socket:[INODE]". Raises OSError."""
+        return os.readlink(f"/proc/{self.pid}/fd/{self.number}")
+
+
 def open_sockets(task: ProbedTask, port: int) -> dict[str, socket.socket]:
     """Return an unconnected socket for each address at which the task listens on a port.
 
@@ -63,6 +74,11 @@ def is_still_listening(task: ProbedTask, port: int, address: str) -> bool:
     """Return whether an address from `open_sockets` still leads only to the same task."""
     listeners = _run_in(task.namespace, lambda: _list_listeners(port))
     return address in choose_addresses(listeners, task.known_inodes)
+
+
+def list_listeners(task: ProbedTask, port: int) -> list[Listener]:
+    """Return all listeners in a task's namespace on a port, or on any port if it is 0."""
+    return _run_in(task.namespace, lambda: _list_listeners(port))
 
 
 def _run_in(namespace: str, work: Callable[[], T]) -> T:
@@ -123,7 +139,7 @@ def _find_addresses(task: ProbedTask, listeners: list[Listener], port: int) -> l
         return []
     if addresses := choose_addresses(listeners, task.known_inodes):
         return addresses
-    owned = _find_held(task.list_pids(), {listener.inode for listener in listeners})
+    owned = set(find_descriptors(task.list_pids(), {listener.inode for listener in listeners}))
     if len(task.known_inodes) > CACHE_LIMIT:
         task.known_inodes.clear()
     task.known_inodes.update(owned)
@@ -133,32 +149,37 @@ def _find_addresses(task: ProbedTask, listeners: list[Listener], port: int) -> l
     return addresses
 
 
-def _find_held(pids: Iterable[int], inodes: set[int]) -> set[int]:
-    """Return the socket inodes that any of the processes has open.
+def find_descriptors(pids: Iterable[int], inodes: set[int]) -> dict[int, Descriptor]:
+    """Return the socket inodes that any of the processes has open, each with a descriptor.
 
     Raises PermissionError if there are none, but a process could not be inspected.
     """
     inode_by_link = {f"socket:[{inode}]": inode for inode in inodes}
-    held: set[int] = set()
+    held: dict[int, Descriptor] = {}
     denied = None
     for pid in pids:
         try:
-            held |= {inode_by_link[link] for link in _read_links(pid) if link in inode_by_link}
+            links = _read_links(pid)
         except PermissionError as error:
             denied = error
-        if held == inodes:
+            continue
+        for link in links.keys() & inode_by_link.keys():
+            held.setdefault(inode_by_link[link], links[link])
+        if len(held) == len(inodes):
             break
     if denied is not None and not held:
         raise denied
     return held
 
 
-def _read_links(pid: int) -> list[str]:
-    links = []
+def _read_links(pid: int) -> dict[str, Descriptor]:
+    """Return a process's descriptors, by their targets."""
+    links = {}
     # Processes may exit or close files during the scan.
     gone = (FileNotFoundError, ProcessLookupError)
     with contextlib.suppress(*gone):
-        for descriptor in os.listdir(f"/proc/{pid}/fd")[:DESCRIPTORS_LIMIT]:
+        for number in os.listdir(f"/proc/{pid}/fd")[:DESCRIPTORS_LIMIT]:
             with contextlib.suppress(*gone):
-                links.append(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
+                descriptor = Descriptor(pid, number)
+                links[descriptor.read_target()] = descriptor
     return links

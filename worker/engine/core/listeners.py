@@ -19,6 +19,8 @@ TASK_DNS = "127.0.0.11"
 _HEADER = struct.Struct("=IHH8x")
 _REQUEST = struct.Struct("=BB2xI2s46x")
 _SOCKET = struct.Struct("=B3x2s2x16s44xI")
+_ATTRIBUTE = struct.Struct("=HH")
+_INET_DIAG_SKV6ONLY = 11
 _NLMSG_ERROR, _NLMSG_DONE, _SOCK_DIAG_BY_FAMILY = 2, 3, 20
 _DUMP_REQUEST = 0x301
 _AF_INET, _IPPROTO_TCP, _TCP_LISTEN = 2, 6, 10
@@ -32,6 +34,8 @@ class Listener(NamedTuple):
 
     address: str
     inode: int
+    port: int = 0
+    is_ipv6_only: bool = False
 
 
 def encode_query(family: int, port: int) -> bytes:
@@ -44,7 +48,7 @@ def encode_query(family: int, port: int) -> bytes:
 def decode_listeners(datagram: bytes, port: int) -> tuple[list[Listener], bool]:
     """Return the listeners on a port in one part of a response, and whether it is the last part.
 
-    Raises OSError if the kernel reports an error.
+    Port 0 selects all ports. Raises OSError if the kernel reports an error.
     """
     listeners: list[Listener] = []
     offset = 0
@@ -56,10 +60,39 @@ def decode_listeners(datagram: bytes, port: int) -> tuple[list[Listener], bool]:
             return listeners, True
         family, own_port, raw, inode = _SOCKET.unpack_from(datagram, offset + _HEADER.size)
         address = ipaddress.ip_address(raw[:4] if family == _AF_INET else raw)
-        if int.from_bytes(own_port, "big") == port:
-            listeners.append(Listener(str(getattr(address, "ipv4_mapped", None) or address), inode))
+        if port in (0, number := int.from_bytes(own_port, "big")):
+            host = str(getattr(address, "ipv4_mapped", None) or address)
+            attributes = datagram[offset + _HEADER.size + _SOCKET.size : offset + size]
+            listeners.append(Listener(host, inode, number, _is_ipv6_only(attributes)))
         offset += size + -size % 4
     return listeners, False
+
+
+def _is_ipv6_only(attributes: bytes) -> bool:
+    offset = 0
+    while offset + _ATTRIBUTE.size < len(attributes):
+        size, kind = _ATTRIBUTE.unpack_from(attributes, offset)
+        if kind == _INET_DIAG_SKV6ONLY:
+            return bool(attributes[offset + _ATTRIBUTE.size])
+        offset += max(size + -size % 4, _ATTRIBUTE.size)
+    return False
+
+
+def is_reachable(listener: Listener, task_address: str | None) -> bool:
+    """Return whether a task's listener accepts its clients, which the data planes connect by IPv4.
+
+    `task_address` is None in a dedicated namespace, and "" if clients do not use a data plane.
+    """
+    if task_address == "" or listener.address in (_ANY_V4, task_address):
+        return True
+    if ":" in listener.address:
+        return listener.address == _ANY_V6 and not listener.is_ipv6_only
+    return task_address is None and not listener.address.startswith("127.")
+
+
+def is_task_address(address: str) -> bool:
+    """Return whether an address may be dedicated to a task of the relay data plane."""
+    return address.startswith("127.") and not address.startswith("127.0.0.")
 
 
 def choose_addresses(listeners: Sequence[Listener], owned: Collection[int]) -> list[str]:

@@ -25,7 +25,7 @@ from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.manager.controllers.sleep.core.reports import Reports
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.demand import find_demand, is_needed_for_backup
+from skep.manager.orchestration.services.demand import find_demand
 from skep.manager.orchestration.volumes.divergence import why_must_keep
 from skep.manager.workloads.resources.core.scaling import apply_decision
 
@@ -67,12 +67,10 @@ def advance(
     tasks = [task for task in tx.tasks_of_service(service.id, include_extra=True) if task.is_wanted]
     blocker = _find_incapable_node(service, reports) or _find_missing_data(tasks, reports, activity)
     blocker = blocker or next(filter(None, (why_must_keep(tx, task) for task in tasks)), "")
-    listening = (t.task_id for _, entry in activity for t in entry.tasks if t.is_listening)
     status = replace(
         status,
         wake_blocker="",
         blocker=blocker if age_s >= REPORT_GRACE_S or status.blocker else "",
-        listening_tasks=tuple(sorted(listening)) if is_needed_for_backup(tx, service) else (),
     )
     is_overdue = status.step is not SleepStep.NONE and age_s > STEP_LIMIT_S
     idle_s = policy.idle_timeout_ns / SECOND_NS

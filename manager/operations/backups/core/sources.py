@@ -187,7 +187,7 @@ def plan_job(
     job = replace(job, copy=expect_copy(volume, node.id, job.engine))
     layout, planned = find_layout(view, copy), plan_dumps(view, copy, job)
     if service.name in layout.dumps:
-        _check_awake(view, copy, now_ns)
+        _check_awake(view, copy)
     if not planned and (reason := diverged_reason(view, volume, node.id)):
         raise BackupFailed(reason)
     check_stop(view, copy, now_ns)
@@ -234,23 +234,12 @@ def _choose_node(view: View, copy: VolumeCopy, running: RunningTask | None) -> N
     raise NotReady("no ready node has restic and can mount the volume", WaitReason.PLACEMENT)
 
 
-def _check_awake(view: View, copy: VolumeCopy, now_ns: int) -> None:
-    """Raise NotReady if the task for a dump has just woken, and its server may not be up yet.
-
-    A task without a check is running as soon as its process starts. It gets the wake timeout to
-    listen on a port.
-    """
-    service, policy = copy.service, copy.service.spec.autoscale
-    if policy is None or not service.spec.can_sleep:
+def _check_awake(view: View, copy: VolumeCopy) -> None:
+    """Raise NotReady if a service is woken for a dump, and its task has not been ready yet."""
+    service = copy.service
+    if not service.spec.can_sleep:
         return
-    task = find_running(view, copy)[service.name].task
-    is_up = (
-        bool(service.spec.task.run.startup_checks)
-        or task.status.has_image_check
-        or (service.sleep is not None and task.id in service.sleep.listening_tasks)
-        or now_ns >= (task.healthy_at_ns or 0) + policy.wake_timeout_ns
-    )
-    if service.is_sleeping or not is_up or task.healthy_at_ns is None:
+    if find_running(view, copy)[service.name].task.healthy_at_ns is None or service.is_sleeping:
         message = f"{service.name} has not woken up for the dump command"
         raise NotReady(message, WaitReason.TASK_HEALTH, service.name)
 

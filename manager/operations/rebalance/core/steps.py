@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.rebalance import TaskMove
 from skep.domain.rows.states import DesiredState
 from skep.domain.tasktext import Text
+from skep.explain.conditions import describe_delay
 from skep.explain.text import format_duration
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -103,5 +104,6 @@ def _find_failure(view: View, snapshot: Snapshot, new: Task) -> Text:
         return "its replacement failed: " + (new.status.error or new.status.state.value)
     timeout_ns = snapshot.start_bound_ns(new) + policy.healthy_deadline_ns + policy.monitor_ns
     if not is_running(new) and snapshot.now_ns >= new.created_at_ns + timeout_ns:
-        return f"its replacement was not ready within {format_duration(timeout_ns)}"
+        error = f"its replacement was not ready within {format_duration(timeout_ns)}"
+        return error + " (" + describe_delay(new.status) + ")" if new.status.is_unready else error
     return ""

@@ -25,9 +25,8 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import PROCESS, TaskSpec
-from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import content_of
-from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
+from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies, LiveSettings
 
 # Limits on frame size, so that a frame does not delay the heartbeats queued behind it. A single
 # file may exceed the limit, since a config can be up to 1,000 KB.
@@ -90,7 +89,7 @@ class SentAssignments:
     """The assignments and files that have been sent in one session.
 
     Only a task's desired state, retained volumes, expected copies, provisional addresses, kill
-    delay and stop policy can change. Files are immutable.
+    delay and `LiveSettings` can change. Files are immutable.
     """
 
     sequence: int = 0
@@ -104,7 +103,7 @@ class SentAssignments:
     _provisional: set[TaskId] = field(default_factory=set)
     _with_kill_delay: set[TaskId] = field(default_factory=set)
     _task_dependencies: dict[TaskId, TaskDependencies] = field(default_factory=dict)
-    _policies: dict[SpecKey, StopPolicy | None] = field(default_factory=dict)
+    _policies: dict[SpecKey, LiveSettings] = field(default_factory=dict)
 
     def update(
         self, tasks: Iterable[Task], source: Dependencies, *, has_new_policies: bool = True
@@ -114,7 +113,7 @@ class SentAssignments:
         Args:
             tasks: All tasks that the worker should have.
             source: Reader for assignments and their dependencies.
-            has_new_policies: Whether a service's stop policy may have changed since the last call.
+            has_new_policies: Whether `LiveSettings` may have changed since the last call.
 
         Returns:
             The complete set on the first call, and only changes after that. Empty if nothing has
@@ -136,7 +135,7 @@ class SentAssignments:
         else:
             for task in changed:
                 if _spec_key(task) not in self._policies:
-                    self._policies[_spec_key(task)] = source.stop_policy(task)
+                    self._policies[_spec_key(task)] = source.live_settings(task)
             if len(self._policies) > len(current):
                 # Drop the policies of specs that no task uses anymore.
                 used = {_spec_key(task) for task in current.values()}
@@ -197,10 +196,10 @@ class SentAssignments:
     def _with_new_policies(
         self, current: Mapping[TaskId, Task], source: Dependencies
     ) -> Iterator[Task]:
-        """Yield the tasks for which only the service's stop policy has changed."""
+        """Yield the tasks for which only the `LiveSettings` have changed."""
         task_by_spec = {_spec_key(task): task for task in current.values() if not task.is_terminal}
         previous = self._policies
-        self._policies = {key: source.stop_policy(task) for key, task in task_by_spec.items()}
+        self._policies = {key: source.live_settings(task) for key, task in task_by_spec.items()}
         new = {key for key, policy in self._policies.items() if previous.get(key, policy) != policy}
         for task in current.values() if new else ():
             is_sent = self.tasks.get(task.id) is task.desired_state

@@ -33,10 +33,14 @@ from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
 from skep.domain.tmpfs import with_default_sizes
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services import listening
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.orchestration.volumes.copies import expect_copy, list_read_paths
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
+
+LiveSettings = tuple[StopPolicy | None, tuple[int, ...] | None]
+"""A task's stop policy, and the ports on which it is awaited."""
 
 
 @dataclass
@@ -136,12 +140,17 @@ class Dependencies:
             is_preview=is_preview,
             principal=principal,
             staggers_kills=not spec.mode.is_job,
+            listen=listening.find_policy(self.view, task),
         )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:
         """Return a task's stop policy from the service's latest spec."""
         spec = spec_of(self.view, task.service_id, task.revision)
         return None if spec is None else stop_policy(spec.task.run)
+
+    def live_settings(self, task: Task) -> LiveSettings:
+        """Return the settings that must be sent again if they change while a task runs."""
+        return self.stop_policy(task), listening.find_ports(self.view, task)
 
     def file(self, kind: FileKind, id_: str) -> FileDependency | None:
         """Return the config or secret with this ID."""

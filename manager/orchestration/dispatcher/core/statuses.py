@@ -20,6 +20,7 @@ from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.kills import choose_kill_delay_ns
+from skep.manager.orchestration.services.listening import record_listening
 from skep.manager.orchestration.services.oneshots import record_completion
 
 # Statuses are short messages for users, not logs.
@@ -82,6 +83,7 @@ def store_reports(
         if reported.unhealthy_at_ns != task.unhealthy_at_ns:
             reported = replace(reported, kill_delay_ns=choose_kill_delay_ns(tx, task, tx.now_ns))
         tx.update(record_completion(tx, reported) if reported.is_terminal else reported)
+        record_listening(tx, reported)
         changed.append(task)
     return changed
 

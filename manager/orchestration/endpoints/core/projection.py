@@ -14,6 +14,7 @@ from skep.domain.messages.endpoints import (
     is_placed,
     is_serving,
 )
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.routing import routing_of
@@ -114,7 +115,7 @@ def _project_others(
             continue
         yield replace(
             _endpoint(task, context.hostname_of(task)),
-            is_starting=is_stack_container and not service.is_removing and _is_starting(task),
+            is_starting=not service.is_removing and _is_starting(task, is_stack_container),
             name_rank=ranks[task.id],
             is_dormant=task.id in lost or not is_member(task),
         )
@@ -133,11 +134,12 @@ def _endpoint(task: Task, hostname: str = "") -> Endpoint:
     )
 
 
-def _is_starting(task: Task) -> bool:
+def _is_starting(task: Task, is_stack_container: bool) -> bool:
+    # A readiness check is an explicit request to get no traffic until it passes.
+    awaits_health = is_stack_container and task.status.is_ready
     return (
         task.desired_state is DesiredState.RUNNING
         and task.status.state is TaskState.STARTING
-        # A readiness check is an explicit request to get no traffic until it passes.
-        and task.status.is_ready
+        and (awaits_health or task.status.listening is Listening.AWAITED)
         and task.lost_at_ns is None
     )

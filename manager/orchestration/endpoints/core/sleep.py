@@ -37,7 +37,6 @@ def project_sleep(service: Service) -> SleepSettings | None:
     return SleepSettings(
         idle_timeout_ns=policy.idle_timeout_ns,
         wake_timeout_ns=policy.wake_timeout_ns,
-        has_check=bool(service.spec.task.run.startup_checks),
         confirmation=status.attempt if status.step is SleepStep.CONFIRMING else 0,
     )
 

@@ -131,9 +131,21 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
         task, problem = failure
         plan.rollback_reason = f"task {task.name} ({task.id[:12]}) of the new revision " + problem
         plan.update = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
-    elif (changed := _next_status(snapshot, status, track, plan)) != canary:
-        is_proven = status.is_proven or (changed.phase is CanaryPhase.RUNNING and bool(track.slots))
-        plan.update = replace(status, canary=changed, is_proven=is_proven)
+    else:
+        changed = _next_status(snapshot, status, track, plan)
+        has_share = CanaryPhase.RUNNING in (canary.phase, changed.phase)
+        is_proven = status.is_proven or (has_share and _is_proven(status, track, plan))
+        if (changed, is_proven) != (canary, status.is_proven):
+            plan.update = replace(status, canary=changed, is_proven=is_proven)
+
+
+def _is_proven(status: UpdateStatus, track: Track, plan: Plan) -> bool:
+    """Return whether the new tasks have passed a check, or else have run for the monitor period."""
+    snapshot, healthy_at_ns = track.snapshot, find_healthy_at_ns(track)
+    if healthy_at_ns is None or not track.slots:
+        return False
+    is_checked = snapshot.has_health_test or any(t.status.has_image_check for t in snapshot.tasks)
+    return is_checked or _is_due(snapshot.now_ns, healthy_at_ns + status.policy.monitor_ns, plan)
 
 
 def _next_status(
@@ -152,12 +164,7 @@ def _next_status(
     if healthy_at_ns is None:
         return canary
     if canary.phase is CanaryPhase.STARTING:
-        # A task without a check is reported as healthy before it listens.
-        has_image_check = any(task.status.has_image_check for task in track.snapshot.tasks)
-        is_checked = snapshot.has_health_test or has_image_check
-        if is_checked or _is_due(now_ns, healthy_at_ns + monitor_ns, plan):
-            return replace(canary, phase=CanaryPhase.RUNNING, share=share, since_ns=now_ns)
-        return canary
+        return replace(canary, phase=CanaryPhase.RUNNING, share=share, since_ns=now_ns)
     is_automatic = policy.is_blue_green and policy.is_automatic and not canary.is_held
     if is_automatic and _is_due(now_ns, healthy_at_ns + monitor_ns, plan):
         verdict = f"all tasks were healthy for {monitor_ns / SECOND_NS:g} s; only health was judged"

@@ -7,6 +7,7 @@ The order of events is described in that module.
 from __future__ import annotations
 
 from skep.domain.base import replace
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
 from skep.manager.orchestration.orchestrator.core.pacing import defer_replacement
@@ -120,6 +121,8 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
         if snapshot.now_ns < deadline_ns:
             plan.recheck(deadline_ns)
             return 0
+        if snapshot.is_draining(old) and awaits_listener(snapshot, slot, old):
+            return 0
         if snapshot.is_draining(old):
             plan.decide().set_desired(
                 old, DesiredState.SHUTDOWN, f"{reason}, and no replacement became healthy"
@@ -182,6 +185,16 @@ def _move_successors(snapshot: Snapshot, slot: Slot, old: Task) -> list[Task]:
     return [
         task for task in _successors(slot, old) if task.is_wanted or task.created_at_ns > since_ns
     ]
+
+
+def awaits_listener(snapshot: Snapshot, slot: Slot, old: Task) -> bool:
+    """Return whether an evicted task listens, and a successor has started but never did.
+
+    The move has then failed, and even a drain keeps the old task.
+    """
+    return old.status.listening is Listening.YES and any(
+        task.status.listening is Listening.AWAITED for task in _move_successors(snapshot, slot, old)
+    )
 
 
 def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:

@@ -55,6 +55,7 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
 from skep.manager.orchestration.orchestrator.core.disruptions import enforce_budget
 from skep.manager.orchestration.orchestrator.core.divergence import keep_diverged_tasks
 from skep.manager.orchestration.orchestrator.core.eviction import (
+    awaits_listener,
     build_successor,
     cancel_move,
     is_moving,
@@ -330,7 +331,7 @@ def _early_stop_reason(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) ->
     if snapshot.now_ns < deadline_ns:
         plan.recheck(deadline_ns)
         return ""
-    return "no successor became healthy in time"
+    return "" if awaits_listener(snapshot, slot, old) else "no successor became healthy in time"
 
 
 def _is_late_update(snapshot: Snapshot, slot: Slot) -> bool:

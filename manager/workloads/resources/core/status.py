@@ -11,6 +11,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.ingress import survives_drain
 from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, Problem, ProblemCode
@@ -163,6 +164,9 @@ def service_view(view: View, service: Service) -> ServiceView:
         completed=len(done),
         leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
         killed=list_killed(view, snapshot),
+        not_listening=sum(
+            task.status.listening is Listening.WAIVED and task.id in up_to_date for task in tasks
+        ),
     )
     if service.canary is not None and service.canary.phase.is_undecided:
         status = _with_stable_track(status, *split_tracks(snapshot, service.canary))

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
@@ -311,12 +312,13 @@ class DependencyChecker:
         return status.running > 0 or self._has_started(status)
 
     def _has_started(self, status: ServiceView) -> bool:
-        """Return whether a task has finished `post_start` and is awaiting a passing check."""
+        """Return whether a task has finished `post_start` and is not ready yet."""
         tasks = self._view.tasks_of_service(status.service.id)
         return any(
             task.is_wanted
             and (
                 task.status.is_unready
+                or (task.status.listening is Listening.AWAITED and not task.is_terminal)
                 or (task.status.state is TaskState.STARTING and task.status.start_bound_ns)
             )
             for task in tasks

@@ -356,3 +356,21 @@ def test_checked_dnsrr_task_always_finds_itself_before_its_peers() -> None:
     assert entry is not None
     assert entry.record.addresses == ("10.0.1.2", "10.0.1.1")
     assert {store.next_rotation(view, entry, is_udp=True) for _ in range(2)} == {entry.rotated(0)}
+
+
+def test_only_replicas_find_their_peers_that_are_not_listening_yet() -> None:
+    starting = replace(task("db", 2, back="10.0.1.2"), is_starting=True, name_rank=1)
+    db = service("db", 1, task("db", 1, back="10.0.1.1"), back=())
+    state = snapshot(replace(db, inactive_endpoints=(starting,)))
+    request = AttachRequest(
+        task_id=starting.task_id,
+        service_id=db.service_id,
+        service_name="db",
+        attachments=starting.attachments,
+    )
+    zones = ZoneBuilder(KernelAddressing()).zones(state)
+    (own,) = OwnZones().build([request], state.services, zones)[request.task_id]
+    assert {key: record.addresses for key, record in own.records.items()} == {
+        "tasks.db": ("10.0.1.1", "10.0.1.2")
+    }
+    assert zones[NetworkId("back")].records["tasks.db"].addresses == ("10.0.1.1",)

@@ -37,6 +37,7 @@ def test_holding_lasts_until_the_task_listens_and_the_backlog_is_released() -> N
     async def scenario(env: Env) -> None:
         gate, server = Gate(env, ASLEEP, lambda: None), Server()
         clients = asyncio.gather(*(gate.connect(None, 80, server.dial) for _ in range(100)))
+        await asyncio.sleep(1.0)
         gate.update(AWAKE)
         await asyncio.sleep(1.0)
         server.is_listening = True

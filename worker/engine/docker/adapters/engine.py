@@ -28,6 +28,7 @@ from skep.worker.engine import supervision
 from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution
 from skep.worker.engine.adapters.http_prober import HttpProber
+from skep.worker.engine.adapters.port_watcher import PortWatcher
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import cgroups, execution, probe, task_ops, volumes
@@ -75,6 +76,8 @@ from skep.worker.engine.protocol import (
     LogReader,
     LogsReclaimed,
     NodeFacts,
+    PortState,
+    PortWatch,
     Prepared,
     Report,
     RunningTask,
@@ -109,6 +112,7 @@ class DockerEngine:
         self._network = config.network
         self._files = ContainerFiles(config.paths)
         self._work = BackgroundWork(env, "docker-engine", THREADS)
+        self._ports = PortWatcher(env.clock, self._work)
         node_id = config.owner.node_id
         self._tasks = TaskTracker(env, api, self._files, self._work, config)
         self.leftovers = ContainerLeftovers(
@@ -345,6 +349,17 @@ class DockerEngine:
             )
         check = expand_check(task.record, health)
         return await probe.run(self._api, self._env, self._work, task.record.container_id, check)
+
+    async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
+        """Wait until a task starts or stops listening. See `Engine.watch_ports`."""
+        task = self._get(task_id)
+        if (started := task.record.started) is None:
+            raise Rejected(probe.NOT_RUNNING)
+        try:
+            probed = probe.describe(task.record, task.known_listeners)
+        except Retryable as error:
+            raise Rejected(str(error)) from None
+        return await self._ports.watch(probed, started.pid, watch)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         return await self._hooks.run(self._get(task_id), run)

@@ -25,6 +25,7 @@ from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.http_prober import HttpProber
+from skep.worker.engine.adapters.port_watcher import PortWatcher
 from skep.worker.engine.adapters.procfs import read_boot_id
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -60,6 +61,8 @@ from skep.worker.engine.protocol import (
     LogReader,
     LogsReclaimed,
     NodeFacts,
+    PortState,
+    PortWatch,
     Report,
     Started,
     ignore_report,
@@ -109,6 +112,7 @@ class ProcessEngine:
         self._logs = LogRotator(env)
         self.leftovers = ProcessLeftovers((str(self._root),), self._tasks, self._logs, self._work)
         self.prober = HttpProber(env.clock)
+        self._ports = PortWatcher(env.clock, self._work)
         self._is_closed = False
 
     @property
@@ -203,6 +207,13 @@ class ProcessEngine:
         else:
             failure = await self._run_check_command(task, health)
         return failure or await openfiles.scan_once(task, health.test, self._work, self._env.clock)
+
+    async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
+        """Wait until a task starts or stops listening. See `Engine.watch_ports`."""
+        task = await self._get(task_id)
+        if task.started is None:
+            raise Rejected("the task is not running")
+        return await self._ports.watch(probe.describe(task), task.started.pid, watch)
 
     async def _run_check_command(self, task: TrackedTask, health: HealthCheck) -> str | None:
         field, values = "spec.task.run.health.test", task.record.values

@@ -126,7 +126,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id check_error",
         SCALAR: "since_ns reason exit_code pid is_healthy has_image_check memory_kills "
-        "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness",
+        "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness listening",
         NESTED: "cause",
     },
     "Cause": {VALIDATED: "code details", DERIVED: "data_node_ids is_data_lost"},
@@ -185,7 +185,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         NESTED: "tasks",
         SCALAR: "is_waiting is_active cannot_hold has_timed_out has_overflowed",
     },
-    "TaskActivity": {MATCHED: "task_id", SCALAR: "is_idle is_listening"},
+    "TaskActivity": {MATCHED: "task_id", SCALAR: "is_idle"},
     "FollowRequest": {
         MATCHED: "format cluster_id node_id applied_version instance_id address boot_id",
         SCALAR: "has_labels",

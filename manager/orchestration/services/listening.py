@@ -1,0 +1,103 @@
+"""Decides how long a task without a check may take to listen, and whether it must.
+
+The outcome is recorded with the task's revision, so that it outlasts the tasks. It then applies to
+every later task, whether a restart, a move, a scale-up or the next release creates it.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.listening import find_awaited_ports
+from skep.domain.rows.listening import Listening, ListenPolicy, ListenRecord
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.revisions import same_tasks, spec_of
+
+# Every release of a service that does not use its ports is delayed by this time.
+WAIT_NS = 30 * SECOND_NS
+# If earlier tasks listened, this one probably will too, and clients depend on it.
+LIKELY_WAIT_NS = 60 * SECOND_NS
+# Each further slot would cost a write of the revision.
+WAIVED_SLOTS_LIMIT = 8
+
+
+def find_ports(view: View, task: Task) -> tuple[int, ...] | None:
+    """Return `find_awaited_ports` for a task. The ports can change while the task runs."""
+    spec = None if task.origin is not None else spec_of(view, task.service_id, task.revision)
+    return None if spec is None else find_awaited_ports(spec)
+
+
+def find_policy(view: View, task: Task) -> ListenPolicy | None:
+    """Return how the tasks of a task's revision are awaited, or None if they are not."""
+    ports, spec = find_ports(view, task), spec_of(view, task.service_id, task.revision)
+    revision = view.get(Revision, revision_id(task.service_id, task.revision))
+    if ports is None or spec is None or revision is None:
+        return None
+    previous = _find_previous(view, task)
+    before = (previous and previous.listeners) or ListenRecord()
+    record = (
+        revision.listeners if revision.listeners and revision.listeners.ports == ports else None
+    )
+    if record is None and previous is not None and before.ports == ports:
+        record = before if _inherits_record(spec, previous.spec, before) else None
+    if record is not None and record.waived_slots and not record.has_listener:
+        return ListenPolicy(ports=ports)
+    deadline_ns = spec.update.healthy_deadline_ns
+    if record is not None and record.has_listener and not any(map(_is_mixed, (record, before))):
+        return ListenPolicy(ports=ports, wait_ns=deadline_ns, is_required=True)
+    is_likely = before.has_listener or (revision.listeners or before).has_listener
+    wait_ns = LIKELY_WAIT_NS if is_likely else WAIT_NS
+    if spec.autoscale is not None and spec.can_sleep:
+        wait_ns = max(wait_ns, spec.autoscale.wake_timeout_ns)
+    # The wait must end in time for the release to succeed.
+    return ListenPolicy(ports=ports, wait_ns=min(wait_ns, deadline_ns // 2))
+
+
+def _find_previous(view: View, task: Task) -> Revision | None:
+    """Return the revision of the tasks that the task's release replaces, if any."""
+    service = view.get(Service, task.service_id)
+    if service is None or service.update is None or task.revision != service.task_revision:
+        return None
+    base = view.get(Revision, revision_id(service.id, service.update.base_revision))
+    return base and view.get(Revision, revision_id(service.id, base.task_revision or base.number))
+
+
+def _inherits_record(spec: ServiceSpec, previous: ServiceSpec, record: ListenRecord) -> bool:
+    """Return whether a revision is expected to treat its ports as the previous one did."""
+    if not record.has_listener:
+        return same_tasks(previous, spec)  # A restart is not a release.
+    new, old = spec.task.run, previous.task.run
+    return (new.command, new.args) == (old.command, old.args)
+
+
+def _is_mixed(record: ListenRecord) -> bool:
+    """Return whether only some replicas listen, as with a standby."""
+    return record.has_listener and bool(record.waived_slots)
+
+
+def record_listening(tx: Transaction, task: Task) -> None:
+    """Record with its revision that a running task listens, or is ready without listening."""
+    state = task.status.listening
+    if state not in (Listening.YES, Listening.WAIVED) or task.is_terminal or task.is_reported:
+        return
+    revision = tx.get(Revision, revision_id(task.service_id, task.revision))
+    if revision is None or (ports := find_ports(tx, task)) is None:
+        return
+    record = revision.listeners
+    if record is None or record.ports != ports:
+        record = ListenRecord(ports=ports)
+    slots = record.waived_slots
+    if state is Listening.YES:
+        others = tuple(slot for slot in slots if slot != task.slot)
+        record = replace(record, has_listener=True, waived_slots=others)
+    elif task.slot not in slots and len(slots) < WAIVED_SLOTS_LIMIT:
+        record = replace(record, waived_slots=(*slots, task.slot))
+    if record != revision.listeners:
+        tx.update(replace(revision, listeners=record))
+
+
+def affects_ports(old: Service, new: Service) -> bool:
+    """Return whether a change to a service may change the ports that its tasks must listen on."""
+    return old.spec is not new.spec and find_awaited_ports(old.spec) != find_awaited_ports(new.spec)

@@ -1,0 +1,40 @@
+"""The readiness of tasks that have no check: such a task is ready when it listens on a port.
+
+Workers apply the rule (`skep.worker.core.listening`), and report its result like that of a check.
+No other component waits for a port. The leader records which revisions listen, and tells workers
+how long to wait (`skep.manager.orchestration.services.listening`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from skep.domain.sleep import wakes_on_connection
+from skep.domain.spec.routing import routing_of
+from skep.domain.spec.service import ExposedPort, Port, Protocol, ServiceSpec
+
+_PORTS_SHOWN = 3
+
+
+def find_awaited_ports(spec: ServiceSpec) -> tuple[int, ...] | None:
+    """Return the TCP ports, any of which makes a task ready, or None if the rule does not apply.
+
+    An empty result stands for every port, because a connection to any port wakes a service. The
+    image's EXPOSE does not count, because workers and web servers often share an image. A health
+    check in the image also disables the rule, but only workers know about it.
+    """
+    if spec.mode.is_job or spec.task.run.has_startup_test:
+        return None
+    declared: Iterable[Port | ExposedPort] = (*spec.ports, *spec.exposed)
+    ports = {port.target for port in declared if port.protocol is Protocol.TCP}
+    ports.update(routing_of(spec).ports)
+    return tuple(sorted(ports)) if ports or wakes_on_connection(spec) else None
+
+
+def describe_ports(ports: Sequence[int]) -> str:
+    """Return a phrase such as "port 80 or 443" for the result of `find_awaited_ports`."""
+    if not ports:
+        return "any TCP port"
+    if len(ports) > _PORTS_SHOWN:
+        return f"port {ports[0]} or any of its {len(ports) - 1} other ports"
+    return "port " + " or ".join(map(str, ports))

@@ -1,0 +1,41 @@
+"""What is known about the listeners of tasks without a check. See `skep.domain.listening`."""
+
+from __future__ import annotations
+
+import enum
+
+from skep.domain.base import Struct
+
+
+class Listening(enum.Enum):
+    """Whether a task without a check listens on a port that its service declares."""
+
+    UNKNOWN = "unknown"
+    """The rule does not apply to the task, or its sockets have not been inspected."""
+    AWAITED = "awaited"
+    """The task has started, and is not ready until it listens."""
+    YES = "yes"
+    WAIVED = "waived"
+    """The task has never listened, and counts as ready because its wait has ended."""
+    STOPPED = "stopped"
+    """The task no longer listens, and is not ready until it does again."""
+
+
+class ListenPolicy(Struct, frozen=True, kw_only=True):
+    """How a worker waits for a task to listen."""
+
+    ports: tuple[int, ...] = ()
+    """The task is ready when it listens on any of these TCP ports. If empty, every port counts."""
+    wait_ns: int = 0
+    is_required: bool = False
+    """Whether the task fails at the end of the wait. Otherwise, it becomes ready."""
+
+
+class ListenRecord(Struct, frozen=True, kw_only=True):
+    """What the tasks of one revision have done with the ports that their service declares."""
+
+    ports: tuple[int, ...] = ()
+    has_listener: bool = False
+    """Whether any task has listened."""
+    waived_slots: tuple[int, ...] = ()
+    """The first few slots in which a task became ready without listening, and none has since."""

@@ -1,0 +1,21 @@
+"""Describes tasks without a check that do not listen on their service's ports."""
+
+from __future__ import annotations
+
+from skep.domain.listening import describe_ports, find_awaited_ports
+from skep.domain.messages.control import ServiceView
+
+ADVICE = (
+    "make the application listen on that port on all addresses; if it is not meant to, remove the "
+    "port or add a health check"
+)
+
+
+def describe_unused_ports(view: ServiceView) -> str:
+    """Describe the tasks that count as running without ever having listened, or return ""."""
+    ports = find_awaited_ports(view.service.spec) if view.not_listening else None
+    if ports is None:
+        return ""
+    is_all = view.not_listening >= view.running
+    subject = "" if is_all else f"{view.not_listening} of {view.running} tasks "
+    return f"{subject}not listening on {describe_ports(ports)}"

@@ -1,0 +1,144 @@
+"""Tests for the readiness of tasks without a check, driven through the task state machine."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.listening import Listening, ListenPolicy
+from skep.domain.rows.states import TaskState
+from skep.explain.conditions import describe_status
+from skep.worker.core.events import Call, CallSucceeded, StartCall, TaskEffect
+from skep.worker.core.task import TaskMachine
+from skep.worker.engine.protocol import ExistingTask, PortState, PortWatch, Started
+from tests.unit.worker.core.test_task import T1, Driver
+from tests.unit.worker.fakes import HEALTH, assignment
+from tests.unit.worker.play import at
+
+OPTIONAL = ListenPolicy(ports=(80,), wait_ns=30 * SECOND_NS)
+REQUIRED = replace(OPTIONAL, is_required=True)
+
+
+def find_watch(effects: list[TaskEffect]) -> PortWatch | None:
+    return next(
+        (item.watch for item in effects if isinstance(item, StartCall) and item.watch), None
+    )
+
+
+class Server(Driver):
+    """A task that was started at time 0."""
+
+    def __init__(self, policy: ListenPolicy) -> None:
+        super().__init__(replace(assignment(is_published=True), listen=policy))
+        self.begin()
+        self.done(Call.PREPARE)
+        self.watch = find_watch(self.started())
+
+    def observe(self, now: float, *, listens: bool, port: int = 80, other: str = "") -> None:
+        state = PortState(ports=(port,), is_listening=listens, unreachable_address=other)
+        effects = self.machine.step(at(now), CallSucceeded(T1, Call.WATCH_PORTS, state))
+        self.watch = find_watch(self._checked(effects))
+
+    def restart_agent(self, now: float) -> None:
+        self.machine = TaskMachine(self.machine.assignment, self.status)
+        started = Started(pid=101, started_at_ns=at(0.0).wall_ns)
+        existing = ExistingTask(task_id=T1, engine="process", started=started)
+        self.watch = find_watch(self.begin(now, existing))
+
+    def reassign(self, now: float, policy: ListenPolicy | None) -> None:
+        latest = replace(self.machine.assignment, listen=policy)
+        self.watch = find_watch(self._checked(self.machine.assign(at(now), latest)))
+
+    def summarize(self) -> tuple[Listening, bool]:
+        return self.status.listening, self.status.is_available
+
+
+def test_task_is_starting_until_it_listens() -> None:
+    task = Server(OPTIONAL)
+    assert (task.summarize(), task.status.is_unready) == ((Listening.AWAITED, False), False)
+    task.observe(2.0, listens=False, other="127.0.0.1")
+    assert describe_status(task.status) == (
+        "not ready: not listening on port 80, except on 127.0.0.1, which clients cannot reach"
+    )
+    task.observe(20.0, listens=True)
+    assert (task.summarize(), describe_status(task.status)) == ((Listening.YES, True), "started")
+
+
+def test_wait_continues_across_an_agent_restart_and_then_ends() -> None:
+    task = Server(OPTIONAL)
+    task.observe(2.0, listens=False)
+    task.restart_agent(25.0)
+    assert task.watch is not None
+    assert task.watch.timeout_s == 5.0
+    task.observe(30.0, listens=False)
+    assert task.summarize() == (Listening.WAIVED, True)
+    task.observe(45.0, listens=True)
+    assert task.summarize() == (Listening.YES, True)
+
+
+def test_task_that_must_listen_fails() -> None:
+    task = Server(REQUIRED)
+    task.observe(30.0, listens=False)
+    task.ended(0, 31.0)
+    task.done(Call.STOP, 31.0)
+    assert (task.status.state, task.status.error) == (
+        TaskState.FAILED,
+        "unlike earlier tasks, it did not listen within 30 s on port 80",
+    )
+
+
+def test_task_of_a_release_that_does_not_listen_is_not_awaited() -> None:
+    assert Server(ListenPolicy(ports=(80,))).summarize() == (Listening.WAIVED, True)
+
+
+def test_task_that_stops_listening_is_unready_until_it_listens_again() -> None:
+    task = Server(REQUIRED)
+    task.observe(1.0, listens=True)
+    task.observe(500.0, listens=False)
+    task.restart_agent(600.0)
+    assert task.status.is_unready
+    assert describe_status(task.status) == "not ready: stopped listening on port 80"
+    task.observe(700.0, listens=True)
+    assert task.summarize() == (Listening.YES, True)
+
+
+def test_new_ports_apply_to_a_running_task_without_taking_its_traffic() -> None:
+    task = Server(REQUIRED)
+    task.observe(1.0, listens=True)
+    task.reassign(5.0, replace(OPTIONAL, ports=(81,)))
+    task.observe(5.0, listens=True)  # A late result for the old port.
+    assert task.summarize() == (Listening.UNKNOWN, True)
+    task.observe(5.0, listens=False, port=81)
+    assert task.summarize() == (Listening.WAIVED, True)
+
+
+def test_removing_the_last_port_ends_the_wait() -> None:
+    task = Server(REQUIRED)
+    task.observe(2.0, listens=False)
+    task.reassign(5.0, None)
+    assert task.summarize() == (Listening.UNKNOWN, True)
+
+
+@pytest.mark.parametrize(("code", "state"), [(0, TaskState.COMPLETE), (1, TaskState.FAILED)])
+def test_exit_code_decides_if_the_task_exits_before_it_listens(code: int, state: TaskState) -> None:
+    task = Server(OPTIONAL)
+    task.ended(code, 1.0)
+    assert task.status.state is state
+
+
+def test_only_a_permanent_failure_to_inspect_the_task_ends_the_wait() -> None:
+    task = Server(REQUIRED)
+    task.failed(Call.WATCH_PORTS, "too many open files", is_retryable=True)
+    assert task.summarize() == (Listening.AWAITED, False)
+    assert find_watch(task.due(Call.WATCH_PORTS, 0.5))
+    task.failed(Call.WATCH_PORTS, "not permitted", 0.5)
+    assert task.summarize() == (Listening.UNKNOWN, True)
+
+
+def test_health_check_of_the_image_replaces_the_rule() -> None:
+    task = Driver(replace(assignment(), listen=REQUIRED))
+    task.begin()
+    task.done(Call.PREPARE)
+    started = Started(pid=101, started_at_ns=at(0.0).wall_ns, health=HEALTH)
+    assert not find_watch(task.machine.step(at(0.0), CallSucceeded(T1, Call.START, started)))
+    assert task.status.listening is Listening.UNKNOWN
