@@ -110,6 +110,14 @@ groups:
           summary: "{{ $labels.node }} cannot reach {{ $value }} nodes over {{ $labels.transport }}"
           action: skep network doctor
 
+      - alert: SkepNodeOutage
+        expr: max by (node, component) (skep_node_outage) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.component }} is unavailable on {{ $labels.node }}"
+          action: skep node ls
+
       - alert: SkepTasksWait
         expr: max(skep_tasks{state="pending"}) > 0
         for: 5m

@@ -197,7 +197,7 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
     )
     unready_gauge = GaugeMetricFamily(
         "skep_service_tasks_not_ready",
-        "Tasks that are healthy but fail their readiness check.",
+        "Tasks that fail their readiness check, or have unknown health.",
         labels=["service"],
     )
     for service in services:

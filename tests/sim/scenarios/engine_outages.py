@@ -193,12 +193,13 @@ async def _lose_all(site: _Site) -> None:
     before, drained = site.processes(), site.busiest()
     for worker in site.cluster.workers:
         worker.host.daemon.stop()
-    await asyncio.sleep(LASTING_S)
+    await asyncio.sleep(UNKNOWN_WITHIN_S)
     await site.client.nodes.update(drained.name, availability=Availability.DRAIN)
     await asyncio.sleep(10.0)
+    await site.client.nodes.update(drained.name, availability=Availability.ACTIVE)
+    await asyncio.sleep(LASTING_S - UNKNOWN_WITHIN_S)
     if site.backends() != before:
         site.world.problem("violation: no task gets traffic although none is known to have failed")
-    await site.client.nodes.update(drained.name, availability=Availability.ACTIVE)
     for worker in site.cluster.workers:
         worker.host.daemon.resume()
     await asyncio.sleep(10.0)

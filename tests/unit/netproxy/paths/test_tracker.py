@@ -189,6 +189,14 @@ def test_backends_are_the_best_tasks_for_the_transport() -> None:
     assert list(select_backends(tasks, VAULT, avoided)) == [*tasks]
 
 
+def test_task_of_unknown_health_is_used_only_without_a_reachable_healthy_task() -> None:
+    healthy, unknown = endpoint(1), replace(endpoint(2), is_health_unknown=True)
+    assert list(select_backends([unknown], INGRESS, {})) == [unknown]
+    assert list(select_backends([healthy, unknown], INGRESS, {})) == [healthy]
+    for state, expected in ((PathState.SMALL_ONLY, healthy), (PathState.DEAD, unknown)):
+        assert list(select_backends([healthy, unknown], INGRESS, {key(1): state})) == [expected]
+
+
 def test_ingress_router_avoids_failed_paths() -> None:
     healthy = build_snapshot()
     avoided = {key(1): PathState.DEAD}

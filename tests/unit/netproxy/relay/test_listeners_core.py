@@ -231,3 +231,16 @@ def test_virtual_address_has_the_ports_of_the_ingress_router() -> None:
     service = replace(web(t1="there"), ports=(), vips=(vip,), routed=(8080,))
     expected = listener(t1="there", host="127.33.0.7", port=8080)
     assert Node().build(service) == ((expected,), ())
+
+
+def test_task_of_unknown_health_keeps_only_its_host_mode_port() -> None:
+    service = web(t1="here", t2="there")
+    unknown, healthy = replace(service.endpoints[0], is_health_unknown=True), service.endpoints[1]
+    service = replace(service, endpoints=(unknown, healthy))
+    for variant, expected in (
+        (service, "t2"),
+        (replace(service, ports=(HOST_PORT,)), "t1"),
+        (replace(service, endpoints=(unknown,)), "t1"),
+    ):
+        (built,), _ = Node().build(variant)
+        assert [candidate.task_id for candidate in built.candidates] == [expected]
