@@ -107,7 +107,7 @@ SUITES: Mapping[str, Suite] = {
         "two mesh topologies of the topologies suite", groups=("mesh",), needs_root=True
     ),
     "traffic": Suite(
-        "canary releases, autoscaling, scale to zero and rebalancing, with the real router",
+        "canary releases, autoscaling, scale to zero, rebalancing and engine outages",
         command=PYTEST,
         paths=("traffic",),
         needs_root=True,

@@ -361,6 +361,10 @@ class Node(Object, frozen=True, kw_only=True):
             return ()
         return tuple(outage for outage in self.outages if outage.stage is not OutageStage.BRIEF)
 
+    def is_working(self, component: str) -> bool:
+        """Return whether a component has no outage, not even a brief one."""
+        return all(outage.component != component for outage in self.outages)
+
     def find_outage(self, component: str) -> NodeOutage | None:
         """Return a component's entry in `current_outages`, or None."""
         return next((item for item in self.current_outages if item.component == component), None)

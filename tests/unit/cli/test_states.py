@@ -85,6 +85,8 @@ def common_status(view: ServiceView, *tasks: Task) -> str:
 def test_every_problem_code_is_covered() -> None:
     # These codes have no remedy. The traces of holds, copies and release watches cover them.
     others = {ProblemCode.HELD, ProblemCode.DATA, ProblemCode.INTERRUPTED}
+    # The remedy for an outage belongs to its node, and the tests of outages cover it.
+    others |= {ProblemCode.DEGRADED, ProblemCode.ENGINE_UNAVAILABLE}
     assert TASK_PROBLEMS.keys() | SERVICE_PROBLEMS.keys() | others == set(ProblemCode)
 
 

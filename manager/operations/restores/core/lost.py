@@ -156,7 +156,7 @@ def start_restore(
 
 def _is_serving(view: View, service: Service) -> bool:
     tasks = view.tasks_of_service(service.id)
-    return any(t.is_wanted and t.status.is_available and t.lost_at_ns is None for t in tasks)
+    return any(t.is_wanted and t.status.may_be_available and t.lost_at_ns is None for t in tasks)
 
 
 def restore_lost_volumes(

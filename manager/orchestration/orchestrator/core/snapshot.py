@@ -311,7 +311,7 @@ class Snapshot:
         if task.status.state is not TaskState.READY or self.loss_reason(task) is not None:
             return False
         node, engine = self.nodes.get(task.node_id or NodeId("")), self.spec_for(task).task.engine
-        return node is None or all(outage.component != engine for outage in node.outages)
+        return node is None or node.is_working(engine)
 
     def may_stay(self, task: Task) -> bool:
         """Return whether a task of the current revision is neither lost nor due for eviction."""

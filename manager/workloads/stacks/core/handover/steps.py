@@ -8,6 +8,7 @@ from skep.domain.base import replace
 from skep.domain.exposure import get_declared
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.handovers import ServiceHandover, Successor
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
@@ -162,12 +163,17 @@ def _is_prepared(view: View, new: Service, *, is_stop_first: bool) -> bool:
     if new.is_rolled_back:
         return False
     return any(
-        task.status.state is TaskState.READY
+        task.status.state is TaskState.READY and _has_engine(view, task, new)
         if task.desired_state is DesiredState.READY
         # It may not become healthy until a stop-first successor has started.
         else task.status.is_available or (task.status.is_up and not is_stop_first)
         for task in _list_new_tasks(view, new)
     )
+
+
+def _has_engine(view: View, task: Task, service: Service) -> bool:
+    node = view.get(Node, task.node_id or "")
+    return node is not None and node.is_working(service.spec.task.engine)
 
 
 def _should_have_tasks(service: Service) -> bool:
