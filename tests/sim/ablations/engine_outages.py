@@ -49,7 +49,7 @@ ENGINE_OUTAGES = {
         Snapshot, "can_move_start_first", lambda *_: True, _LASTING, "with storage was replaced"
     ),
     "a task of unknown health awaits its replacement": _without(
-        eviction, "may_serve", slots.is_running, _LASTING, "before its replacement was ready"
+        eviction, "may_serve", slots.is_running, _LASTING, "stops serving"
     ),
     "a stalled agent is reported": _without(
         StallDetector, "check", lambda *_: ("", ()), _LASTING, "not shown as degraded"
