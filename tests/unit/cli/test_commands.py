@@ -49,6 +49,7 @@ def test_node_ls(shell: Shell) -> None:
         "duplicates": [],
         "data_path": "",
         "path_problems": [],
+        "outages": [],
         "leader": True,
         "reachable": True,
         "labels": {},

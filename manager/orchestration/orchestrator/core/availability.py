@@ -170,6 +170,8 @@ def _find_outage(snapshot: Snapshot, slot: Slot) -> Outage:
         return STOPPING
     if current.is_terminal:
         return Outage("it has exited")
+    if current.status.is_health_unknown:
+        return Outage("its health is unknown")
     if current.node_id is None and current.status.error:
         return Outage(f"it cannot be scheduled: {current.status.error}")
     if current.status.state is not TaskState.RUNNING or current.lost_at_ns is not None:
