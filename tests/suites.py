@@ -290,6 +290,7 @@ SUITES: Mapping[str, Suite] = {
             "e2e/test_ingress.py",
             "e2e/test_database.py",
             "e2e/test_hostile.py",
+            "e2e/test_images.py",
         ),
         environment={"SKEP_LONG": "1"},
     ),

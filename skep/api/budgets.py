@@ -211,7 +211,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "GetImageNeedsRequest": {
         "references": Budget(length=8 * KIB, items=100_000, reject_excess=True)
     },
-    "ImageReport": {"digest": WORD, "problem": TEXT},
+    "ImageReport": {"digest": WORD, "problem": TEXT, "cached_id": TEXT},
     # Agents send up to 60 at a time.
     "HistoryReport": {"batches": Budget(items=120)},
     "SampleBatch": {

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from skep.domain.digest import Digest
@@ -15,10 +17,21 @@ from skep.domain.messages.images import Layer
 from skep.domain.rows.images import BLOB_LIMIT_BYTES, Blob
 from skep.errors import Rejected
 
+# An engine falls back to these architectures if an index has no manifest for its own.
+_FALLBACKS = {"amd64": "386", "arm64": "arm"}
+# The architectures of manifests that an engine may fetch on any node, such as attestations.
+_NEUTRAL = ("", "unknown")
+
+
+class _Platform(msgspec.Struct, frozen=True):
+    architecture: str = ""
+    os: str = ""
+
 
 class _Descriptor(msgspec.Struct, frozen=True):
     digest: str
     size: int
+    platform: _Platform | None = None
 
 
 class _Manifest(msgspec.Struct, frozen=True):
@@ -37,8 +50,11 @@ class References(msgspec.Struct, frozen=True):
     manifests: tuple[Blob, ...]
 
 
-def parse_references(data: bytes) -> References:
-    """Parse a manifest or an index. Raise Rejected if it is invalid or exceeds a limit."""
+def parse_references(data: bytes, architectures: Collection[str] | None = None) -> References:
+    """Parse a manifest or an index. Raise Rejected if it is invalid or exceeds a limit.
+
+    With `architectures`, list only the manifests that Linux nodes of those architectures need.
+    """
     check_size("the manifest", len(data), DOCUMENT_LIMIT_BYTES)
     try:
         parsed = msgspec.json.decode(data, type=_Manifest)
@@ -59,7 +75,18 @@ def parse_references(data: bytes) -> References:
         check_size(f"manifest {manifest.digest}", manifest.size, DOCUMENT_LIMIT_BYTES)
     if parsed.config is not None:
         check_size("the image's configuration", parsed.config.size, DOCUMENT_LIMIT_BYTES)
-    return References(_unique(blobs), _unique(parsed.manifests))
+    needed = parsed.manifests if architectures is None else _select(parsed.manifests, architectures)
+    return References(_unique(blobs), _unique(needed))
+
+
+def _select(
+    manifests: tuple[_Descriptor, ...], architectures: Collection[str]
+) -> tuple[_Descriptor, ...]:
+    platforms = [(manifest, manifest.platform or _Platform()) for manifest in manifests]
+    usable = [(m, p.architecture) for m, p in platforms if p.os in ("linux", *_NEUTRAL)]
+    offered = {architecture for _, architecture in usable}
+    needed = {name if name in offered else _FALLBACKS.get(name) for name in architectures}
+    return tuple(manifest for manifest, name in usable if name in needed or name in _NEUTRAL)
 
 
 class _RootFs(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from skep.domain.rows.images import Image, image_users, split_holders
+from skep.domain.rows.images import CachedImageStatus, Image, image_users, split_holders
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import ServiceSpec
 
@@ -53,3 +53,19 @@ def find_lost_copies(
             advice = "unless the node returns, the image is copied to another node, if there is one"
             findings.append((f"{image.name} has reduced redundancy; {copies}", advice))
     return findings
+
+
+def describe_cached(image: CachedImageStatus) -> str:
+    """Return where a registry image is stored, such as "docker.io/library/redis: w1, w2"."""
+    return f"{image.name}: {', '.join(image.nodes) or 'only in the engines that have pulled it'}"
+
+
+def list_cache_warnings(images: Iterable[CachedImageStatus]) -> list[str]:
+    """Return a warning for each registry image that has too few copies in the cluster."""
+    return [
+        f"only one copy of image {image.name}, on {image.nodes[0]} ({image.problem})"
+        if image.nodes
+        else f"no copy of image {image.name} that nodes can share ({image.problem})"
+        for image in images
+        if image.problem
+    ]

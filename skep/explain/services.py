@@ -32,6 +32,7 @@ from skep.explain.advice import (
     rollback_command,
 )
 from skep.explain.autoscale import describe_history
+from skep.explain.images import list_cache_warnings
 from skep.explain.recovery import AHEAD_ADVICE
 from skep.explain.text import format_duration, join_names, pluralize
 
@@ -137,11 +138,12 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         summary += f"; {verdict}"
     if is_healthy and (last := slots.last_failure(inputs.tasks_by_age(), inputs.now_ns)):
         summary += f"; {last}"
+    warnings = (*_disk_warnings(inputs), *_image_warnings(inputs.view))
     return Diagnosis(
         service=inputs.name,
         is_healthy=is_healthy,
         summary=summary,
-        findings=render_findings((*findings, *_disk_warnings(inputs)), inputs.cli_flags),
+        findings=render_findings((*findings, *warnings), inputs.cli_flags),
         autoscaling=describe_history(service, inputs.now_ns),
     )
 
@@ -500,6 +502,12 @@ def _port_findings(inputs: DiagnosisInput) -> list[Observation]:
                 )
             )
     return findings
+
+
+def _image_warnings(view: ServiceView) -> list[Observation]:
+    """Return warnings for images with too few copies. They do not make the service unhealthy."""
+    advice = "until another node has a copy, replacing a lost node's tasks may need the registry"
+    return [Observation("image", text, advice) for text in list_cache_warnings(view.cached_images)]
 
 
 def _disk_warnings(inputs: DiagnosisInput) -> list[Observation]:

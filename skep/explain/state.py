@@ -12,6 +12,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
 from skep.domain.tasktext import Text
 from skep.explain.canary import describe_release
+from skep.explain.images import list_cache_warnings
 from skep.explain.listening import describe_unused_ports
 from skep.explain.memory import killed_text
 from skep.explain.sleep import find_wake_blocker
@@ -101,7 +102,7 @@ def describe_service(view: ServiceView) -> Description:
     warnings = tuple(filter(None, (*view.path_problems[:1], describe_unused_ports(view))))
     if (warnings or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
         severity = "busy"
-    reasons += warnings
+    reasons += (*warnings, *list_cache_warnings(view.cached_images)[:1])
     return Description("bad" if is_failing(view) else severity, title, "; ".join(reasons))
 
 

@@ -246,3 +246,45 @@ def test_private_image_is_served_only_to_stacks_with_credentials(shop: Shop) -> 
             )
             assert not shop.cluster.running("spy")
             shop.cluster.skep("service", "rm", "spy", within_s=WITHIN_S)
+
+
+def cached_on(shop: Shop, service: str) -> tuple[str, ...]:
+    """Return the nodes that have verified their copy of a service's registry image."""
+    return shop.cluster.sdk.services.get(service).cached_images[0].nodes
+
+
+@pytest.mark.parametrize(
+    "failure", ["expired-login", *(["rate-limit"] if os.environ.get("SKEP_LONG") == "1" else [])]
+)
+def test_single_replica_survives_its_node_and_its_registry(shop: Shop, failure: str) -> None:
+    cluster, image = shop.cluster, make_image({"data": failure.encode()})
+    options = {"auth": "token", "users": {"ci": "honey"}} if failure == "expired-login" else {}
+    with served(reachable_registry(shop, **options)) as registry:
+        if options:
+            cluster.skep("registry", "login", "-u", "ci", "-p", "honey", registry.server)
+        name = registry.put_list("team/solo", "1", image, "amd64")
+        for node in ("w2", "w3"):
+            cluster.skep("node", "update", node, "--availability", "pause")
+        create = ("service", "create", "--name", "solo", "--stop-grace-period", "0s")
+        cluster.skep(*create, name, "--", "sleep", "10000", within_s=WITHIN_S)
+        eventually(lambda: len(cached_on(shop, "solo")) == 2, WITHIN_S, "two copies")
+        (second,) = {*cached_on(shop, "solo")} - {"w1"}
+        blobs = cluster.home / f"default/nodes/{second}/images/blobs"
+        assert all((blobs / digest.removeprefix("sha256:")).exists() for digest in image.blobs)
+
+        registry.users, registry.fail_status = {}, 0 if options else 429
+        # The task must start on the node that has no copy, and the other engine lacks the image.
+        (third,) = {"w2", "w3"} - {second}
+        cluster.skep("node", "update", third, "--availability", "active")
+        cluster.kill("w1.agent")
+        eventually(lambda: [t["node"] for t in cluster.running("solo")] == [third], WITHIN_S)
+        eventually(lambda: cached_on(shop, "solo") == ("w2", "w3"), WITHIN_S, "a new second copy")
+
+        cluster.kill(f"{second}.agent")
+        eventually(lambda: "only one copy of image" in cluster.skep("service", "ls"), WITHIN_S)
+        assert "only one copy of image" in cluster.skep("service", "why", "solo")
+        cluster.start("w1.agent", f"{second}.agent")
+        cluster.skep("node", "update", second, "--availability", "active")
+        eventually(lambda: len(cached_on(shop, "solo")) == 2, WITHIN_S, "two copies again")
+        cluster.skep("service", "rm", "solo", within_s=WITHIN_S)
+        eventually(lambda: all(row["status"] == "ready" for row in cluster.nodes()), WITHIN_S)

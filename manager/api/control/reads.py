@@ -33,6 +33,7 @@ from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.authorization.core import audit, permissions
 from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from skep.manager.workloads.images.core import registry
+from skep.manager.workloads.images.core.cached import list_cache_statuses
 from skep.manager.workloads.resources.core import autolock, files, networks, storage, volumes
 from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.datapaths import list_path_problems
@@ -228,6 +229,8 @@ class Reads:
         view, dispatcher = views.status_of(self._tables, service), self._leader.dispatcher
         if at_risk := registry.images_at_risk(self._tables, service):
             view = replace(view, problems=(*view.problems, *at_risk))
+        if cached_images := list_cache_statuses(self._tables, service):
+            view = replace(view, cached_images=cached_images)
         view = with_data_problems(self._tables, view, views.list_troubled_volumes(self._tables))
         faulty = views.list_faulty_nodes(self._tables)
         if path_problems := list_path_problems(self._tables, service, faulty):

@@ -36,6 +36,7 @@ from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.storage.actor import StorageReconciler
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.images.actor import ImageReplicator
+from skep.manager.workloads.images.cache_replicator import CacheReplicator
 from skep.manager.workloads.stacks.preview_reaper import DeleteFiles, PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Actor, Mailbox, Overflow
@@ -50,6 +51,7 @@ RECONCILERS: Mapping[str, type[Reconciler]] = {
     "pacer": Pacer,
     "allocator": Allocator,
     "images": ImageReplicator,
+    "image-cache": CacheReplicator,
     "stacks": StackUpdater,
 }
 

@@ -41,7 +41,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.audit import RecordCall
 from skep.manager.workloads.authorization.core.permissions import limited_user
-from skep.manager.workloads.images.core import peers, registry
+from skep.manager.workloads.images.core import cached, peers, registry
 from skep.manager.workloads.images.core.needs import image_needs
 from skep.manager.workloads.images.core.pushed_blobs import PushedManifests, check_output
 from skep.runtime.env import CallHandler, Env, Stream, StreamHandler
@@ -293,8 +293,9 @@ class ImageHandlers:
 
     async def _report(self, data: bytes, node_id: str) -> ImageReportResponse:
         report = codec.decode(ImageReport, data)
+        apply = cached.apply_cache_report if report.cached_id else registry.apply_report
         try:
-            await self.store.update(lambda tx: registry.apply_report(tx, NodeId(node_id), report))
+            await self.store.update(lambda tx: apply(tx, NodeId(node_id), report))
         except Retryable as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from None
         return ImageReportResponse()

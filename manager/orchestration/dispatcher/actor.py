@@ -34,7 +34,7 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.copies import CopyReport
-from skep.domain.rows.images import Image
+from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Registry, Service, Task, Volume
 from skep.domain.rows.operations import Operation
@@ -92,7 +92,10 @@ TICK_S = 0.5
 # If a tick is later than this, the leader was too busy to receive heartbeats.
 PAUSE_THRESHOLD_S = 0.5
 # The kinds of rows that affect sessions.
-_WATCHED_KINDS = (Authority, Image, Node, Operation, Registry, Service, StoragePool, Task, Volume)
+_WATCHED_KINDS = (
+    *(Authority, CachedImage, Image, Node, Operation),
+    *(Registry, Service, StoragePool, Task, Volume),
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from skep.domain.spec.service import (
 from skep.explain import canary, datapaths, jobs, outages, state
 from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
+from skep.explain.images import describe_cached, list_cache_warnings
 from skep.explain.interruptions import describe_policy
 from skep.explain.listening import describe_unused_ports
 from skep.explain.text import ago, printable
@@ -90,6 +91,8 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
     for problem in (*state.problems(view), *view.path_problems, describe_unused_ports(view)):
         if problem:
             yield 0, "Problem", problem
+    yield from ((0, "Image copies", describe_cached(image)) for image in view.cached_images)
+    yield from ((0, "Warning", text) for text in list_cache_warnings(view.cached_images))
     if service.update is not None:
         yield from _update(service.update)
         yield (

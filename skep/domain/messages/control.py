@@ -16,6 +16,7 @@ from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.messages.endpoints import Diagnosis
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.handovers import PlannedHandover
+from skep.domain.rows.images import CachedImageStatus
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import (
     Cluster,
@@ -357,6 +358,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """Number of tasks without a check that count as running, although they have never listened on
     a port that the service declares.
     """
+    cached_images: tuple[CachedImageStatus, ...] = ()
+    """The copies of the service's images from external registries."""
 
 
 class StackStatus(enum.Enum):

@@ -137,10 +137,10 @@ class PulledSources(Struct, frozen=True, kw_only=True):
     """
     fallbacks: tuple[str, ...] = ()
     """Peers that may already have the complete image."""
-    is_cache_node: bool = False
-    """Whether the calling node should retain its copy for its peers."""
     has_fallbacks: bool = False
     """Whether any other node could need the image. If not, nothing is shared."""
+    last_resort: tuple[str, ...] = ()
+    """Further peers that may have the image, to try if the registry fails too."""
 
 
 class CheckReaderRequest(Struct, frozen=True, kw_only=True):
@@ -153,7 +153,7 @@ class CheckReaderRequest(Struct, frozen=True, kw_only=True):
     """For an image of an external registry, its name without tag and digest."""
     credentials_name: str = ""
     """Name of the credentials that the image was pulled with, or "" for none. The peer must have a
-    task that may use them.
+    task that may use them, or be assigned a copy.
     """
 
 
@@ -168,6 +168,8 @@ class ImageReport(Struct, frozen=True, kw_only=True):
     problem: str = ""
     needs_space: bool = False
     """The node is short of disk space. The cluster may delete an image that no service uses."""
+    cached_id: str = ""
+    """Set instead of `digest` for a copy of a `CachedImage`."""
 
 
 class ImageReportResponse(Struct, frozen=True, kw_only=True):

@@ -327,6 +327,20 @@ class RetainedImage(Struct, frozen=True, kw_only=True):
     """Whether the managers have already recorded the node's replica."""
 
 
+class AssignedImage(Struct, frozen=True, kw_only=True):
+    """An external registry's image of which a node should keep a copy; see `CachedImage`."""
+
+    id: str
+    repository: str
+    digest: str
+    architectures: tuple[str, ...] = ()
+    credentials_name: str = ""
+    credentials: RegistryCredentials | None = None
+    """Sent only while the copy is incomplete, in case no other node has the image."""
+    is_known: bool = False
+    """Whether the managers have recorded the copy as complete."""
+
+
 class NodeDirective(Struct, frozen=True, kw_only=True):
     """The leader's instructions to a node."""
 
@@ -342,6 +356,8 @@ class NodeDirective(Struct, frozen=True, kw_only=True):
     """Images that the node should store."""
     reboot: NodeReboot | None = None
     """An order to reboot, unless the machine has another boot ID by now."""
+    cached_images: tuple[AssignedImage, ...] = ()
+    """Images of external registries that the node should store."""
 
 
 class LeaderMessage(Struct, frozen=True, kw_only=True):

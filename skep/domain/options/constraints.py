@@ -23,7 +23,15 @@ _LABELS = "node.labels."
 # The prefix of the node attributes that hold the labels of its Docker engine.
 ENGINE_LABELS = "engine.labels."
 # Maps the kernel's name of an architecture to the name that images use.
-_ARCHES = {"x86_64": "amd64", "aarch64": "arm64"}
+_ARCHES = {
+    "x86_64": "amd64",
+    "aarch64": "arm64",
+    "i386": "386",
+    "i686": "386",
+    "armv7l": "arm",
+    "armv6l": "arm",
+    "armhf": "arm",
+}
 
 KEYS = (
     "node.id",
@@ -115,12 +123,16 @@ def is_supported(platforms: tuple[Platform, ...], node: NodeDescription) -> bool
         return False
     return any(
         (not platform.os or platform.os.lower() == node.os.lower())
-        and (not platform.arch or _arch(platform.arch) == _arch(node.arch))
+        and (
+            not platform.arch
+            or normalize_architecture(platform.arch) == normalize_architecture(node.arch)
+        )
         for platform in platforms
     )
 
 
-def _arch(name: str) -> str:
+def normalize_architecture(name: str) -> str:
+    """Return the name that images use for an architecture."""
     return _ARCHES.get(name.lower(), name.lower())
 
 

@@ -83,6 +83,40 @@ class Image(Object, frozen=True, kw_only=True):
         return name.text
 
 
+class CachedImage(Object, frozen=True, kw_only=True):
+    """An external registry's image that services use, and the nodes that keep a copy of it.
+
+    Its ID is `cached_image_id`. There is a row for each set of credentials that it is pulled with.
+    """
+
+    repository: str
+    """The image's name, without tag and digest."""
+    digest: str
+    credentials_name: str = ""
+    architectures: tuple[str, ...] = ()
+    """The architectures of the nodes on which its services could run."""
+    desired_copies: int = 0
+    """Fewer than two if the cluster has no more nodes that may store it."""
+    copies: tuple[ImageCopy, ...] = ()
+
+
+class CachedImageStatus(Struct, frozen=True, kw_only=True):
+    """The copies from which nodes can fetch an image if its registry is unavailable."""
+
+    name: str
+    nodes: tuple[str, ...] = ()
+    """The names of the live nodes that have verified their copy."""
+    problem: str = ""
+    """Why there are too few copies. Empty while one is being made, or if no other node may store
+    one.
+    """
+
+
+def cached_image_id(repository: str, digest: str, credentials_name: str) -> str:
+    """Return the ID of a `CachedImage` row."""
+    return f"{repository}@{digest}/{credentials_name}"
+
+
 def split_holders(image: Image, nodes: Iterable[Node]) -> tuple[list[Node], list[Node]]:
     """Return the nodes that have a complete copy of an image: the live nodes and the lost nodes."""
     ids = {copy.node_id for copy in image.copies if copy.is_complete}

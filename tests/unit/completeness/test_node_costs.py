@@ -195,7 +195,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     },
     "NodeDirective": {
         B.SPEC: "removed_volumes",
-        B.PULL: "images",
+        B.PULL: "images cached_images",
         B.CLUSTER: "role authority_serial storage reboot",
     },
     "ExecStreamRequest": {

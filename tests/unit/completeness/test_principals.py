@@ -40,6 +40,7 @@ NOT_WORK: dict[type, str] = {
     session.FileDependency: "data that is used only by assignments",
     session.RegistryCredentials: "data that is used only by assignments",
     StorageDirective: "the cluster's shared storage, which only admins configure",
+    session.AssignedImage: "a copy of a service's image, which the leader decides and never runs",
     session.RetainedImage: "the replication of the built-in registry, which the leader decides",
 }
 SCALARS = {

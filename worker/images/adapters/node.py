@@ -28,6 +28,7 @@ from skep.rpc.registry import RegistryError
 from skep.runtime.env import Env, Listener, Transport
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.protocol import Offer
+from skep.worker.images.adapters.copies import CopyKeeper
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
 from skep.worker.images.adapters.needs import NeedChecker
 from skep.worker.images.adapters.peers import Peers
@@ -85,6 +86,7 @@ class NodeImages(ReadOnly):
         self.pull_cache = PullCache(
             env, self.store, self._work, self.peers, self._transfers, managers, settings.engine
         )
+        self.copies = CopyKeeper(env, self.store, self._work, self.pull_cache, managers)
         self.needs = NeedChecker(env, managers, self.pull_cache.digest)
         self.has_image: Callable[[ImageName], Awaitable[object]] = _has_no_image
         self.data_paths: tuple[str, ...] = (settings.directory,)
@@ -95,7 +97,6 @@ class NodeImages(ReadOnly):
         # Maps each desired image to whether the managers know that this node has it. None until the
         # first directive.
         self._desired: dict[str, bool] | None = None
-        self._stored: set[str] = set()
         self._problems: dict[str, str] = {}
         self._directive_received = asyncio.Event()
 
@@ -126,6 +127,7 @@ class NodeImages(ReadOnly):
         """Stop serving."""
         if self._listener is not None:
             await self._listener.close()
+        self.copies.assign(())
         await self._endpoint.close()
         await self.pull_cache.close()
         await self._managers.close()
@@ -229,6 +231,7 @@ class NodeImages(ReadOnly):
         """Apply the leader's directive for this node."""
         self._desired = {image.digest: image.is_known for image in directive.images}
         self._directive_received.set()
+        self.copies.assign(directive.cached_images if self._stores_images else ())
 
     async def run(self) -> None:
         """Replicate the images assigned to this node and delete unused ones, until canceled."""
@@ -246,12 +249,12 @@ class NodeImages(ReadOnly):
             self._directive_received.clear()
 
     async def _replicate(self, digest: str) -> bool:
-        """Fetch all blobs of an image and report the replica to the managers.
+        """Fetch the blobs of an image that are not on disk, and report the replica to the managers.
 
         Returns whether both steps succeeded.
         """
         desired = self._desired or {}
-        if digest not in desired or (digest in self._stored and desired[digest]):
+        if digest not in desired:
             return True
         problem = ""
         try:
@@ -259,7 +262,6 @@ class NodeImages(ReadOnly):
             scope = await self._work.in_thread(self.store.for_image, digest)
             for blob in await self._work.in_thread(scope.missing, blobs):
                 await self._transfers.fetch(scope, partial(self.peers.read, digest), blob)
-            self._stored.add(digest)
         except (Rejected, Retryable, CallError, OSError) as error:
             problem = str(error) or type(error).__name__
             log.warning("image=%s kept=no why=%s", digest, problem)
@@ -281,7 +283,7 @@ class NodeImages(ReadOnly):
             digest: problem for digest, problem in self._problems.items() if digest in desired
         }
         try:
-            retained = set(await self.pull_cache.retained_digests())
+            retained = self.copies.digests
             cached = set(await self._work.in_thread(self.store.all_pulled))
             expendable = await self._expendable_cached(cached - retained, include_needed=True)
             expendable |= await self._in_engine(cached - retained - expendable)
@@ -292,7 +294,8 @@ class NodeImages(ReadOnly):
     async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
         """Remove unused images; see `skep.worker.engine.protocol.ImageLeftovers`.
 
-        Image replicas assigned to this node are retained until the managers unassign them.
+        Image replicas assigned to this node are retained until the managers unassign them. Copies
+        of registry images are given up only if their registries serve them.
         """
         if self._desired is None:
             return
@@ -300,8 +303,9 @@ class NodeImages(ReadOnly):
         expendable = await self._expendable_cached(cached, include_needed=include_needed)
         try:
             if include_needed and cached - expendable:
-                retained = set(await self.pull_cache.retained_digests())
+                retained = self.copies.digests
                 expendable |= await self._in_engine(cached - retained - expendable)
+            self.copies.evict(expendable)
             if await self._delete_all_but(cached - expendable, PRESSURE_UNUSED_S):
                 yield
             if self._desired and include_needed:
@@ -328,7 +332,6 @@ class NodeImages(ReadOnly):
 
     async def _delete_all_but(self, cached: set[str], fetched_s: float) -> int:
         keep = (*(self._desired or ()), *cached)
-        self._stored &= set(self._desired or ())
         freed = await self._work.in_thread(self.store.clean, keep, UNUSED_S, fetched_s)
         if freed:
             log.info("images freed=%d", freed)

@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import hashlib
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -264,16 +264,20 @@ class PullCache(ReadOnly):
         except (Rejected, Retryable, OSError) as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from error
 
-    async def retained_digests(self) -> list[str]:
-        """Return the digests of the images that this node must retain for its peers."""
-        digests = []
-        for digest in await self._work.in_thread(self._store.all_pulled):
-            request = LocatePulledRequest(digest=digest)
-            if (
-                await self._managers.call("Images/LocatePulled", request, PulledSources)
-            ).is_cache_node:
-                digests.append(digest)
-        return digests
+    async def store_copy(
+        self, name: ImageName, login: RegistryCredentials | None, architectures: Collection[str]
+    ) -> None:
+        """Fetch all that nodes of these architectures need of an image, without the engine.
+
+        Raises CallError, StreamBroken, Rejected, Retryable or OSError on failure.
+        """
+        image, manifests = self.register(name, login), [name.digest]
+        for digest in manifests:
+            references = parse_references(await self._manifest(image, digest), architectures)
+            manifests += {blob.digest for blob in references.manifests}.difference(manifests)
+            for blob in references.blobs:
+                await self._request_grant(image, blob.digest)
+                await self._transfers.fetch(self._scope(image), partial(self._read, image), blob)
 
     # -------------------------------------------------------------------------------- contents
 
@@ -388,8 +392,11 @@ class PullCache(ReadOnly):
                 if has_data:
                     raise StreamBroken(f"{source}: {error}") from error
                 log.info("blob=%s from=%s given=no why=%s", digest, source, error)
-                problems.append(f"{source}: {error}")
+                # The registry's error is the one that users can act on.
+                is_registry = source == image.name.server
+                problems.insert(0 if is_registry else len(problems), f"{source}: {error}")
                 image.failed_sources.add(source)
+        image.located_at = float("-inf")
         raise CallError(Code.UNAVAILABLE, "; ".join(problems))
 
     def _candidate_sources(
@@ -403,12 +410,16 @@ class PullCache(ReadOnly):
             repository=image.name.name,
             credentials_name=image.login_name,
         )
-        sources = image.sources
+        sources, complete = image.sources, replace(request, is_complete=True)
+        # A peer that had none of an earlier blob may have this one.
+        skipped = [p for p in (*sources.fallbacks, *sources.preferred) if p in image.failed_sources]
         for address in (peer for peer in sources.preferred if peer not in image.failed_sources):
             yield address, self._peers.fetch(address, request)
         for address in (peer for peer in sources.fallbacks if peer not in image.failed_sources):
-            yield address, self._peers.fetch(address, replace(request, is_complete=True))
+            yield address, self._peers.fetch(address, complete)
         yield image.name.server, self._read_from_registry(image, digest, offset)
+        for address in (*skipped, *sources.last_resort):
+            yield address, self._peers.fetch(address, complete)
 
     async def _read_from_registry(
         self, image: _Image, digest: str, offset: int

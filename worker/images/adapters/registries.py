@@ -60,12 +60,12 @@ class RegistryClient:
             Rejected: The registry rejects the request or cannot be reached.
             Retryable: The response is incomplete or too slow.
         """
-        reason = ""
+        rejection = reason = ""
         for address in config.addresses(name.server):
             try:
                 async with self._request(address, config, name, login, path, offset) as response:
                     if response.status not in (200, 206):
-                        reason = reason or f"{address} returned status {response.status}"
+                        rejection = rejection or f"{address} returned status {response.status}"
                         continue
                     skipped = offset if response.status == 200 else 0
                     async for data in response.stream(f"the response for {path}", limit_bytes):
@@ -79,7 +79,7 @@ class RegistryClient:
                 reason = f"{address}: {error}"
             except Retryable as error:
                 raise Retryable(f"{address}: {error}") from error
-        raise Rejected(reason or f"no usable address for registry {name.server}")
+        raise Rejected(rejection or reason or f"no usable address for registry {name.server}")
 
     async def digest(
         self, config: RegistryConfig, name: ImageName, login: RegistryCredentials | None

@@ -97,6 +97,17 @@ class ScopedBlobs:
         """Return the blobs that are missing or incomplete in this scope."""
         return [blob for blob in blobs if self.size(blob.digest) != blob.size_bytes]
 
+    def verify(self, digest: str) -> bool:
+        """Return whether a blob is in this scope and matches its digest. Delete it if corrupt."""
+        try:
+            with self.open(digest) as file:
+                actual = hashlib.file_digest(file, "sha256").hexdigest()
+        except FileNotFoundError:
+            return False
+        if actual != Digest(digest).file_name:
+            self._find(digest).unlink(missing_ok=True)
+        return actual == Digest(digest).file_name
+
     def read(self, digest: str) -> bytes:
         """Return the content of a manifest or configuration blob.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.base import ClusterId, replace
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
-from skep.domain.rows.images import Image
+from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import (
@@ -30,7 +30,7 @@ from skep.manager.database.store.core.tables import KINDS, View
 # These rows belong to the old cluster's machines and clients. Services get new tasks, and
 # the new cluster has its own CA.
 _NOT_RESTORED = (
-    *(StoragePool, Image, Operation),
+    *(StoragePool, Image, CachedImage, Operation),
     *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation),
 )
 

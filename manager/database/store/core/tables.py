@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar, cast
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
-from skep.domain.rows.images import Image
+from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import (
@@ -70,6 +70,7 @@ TABLES: Mapping[str, type[Object]] = {
     "notification_channel": NotificationChannel,
     "incident": Incident,
     "notification": Notification,
+    "cached_image": CachedImage,
 }
 """All tables by their on-disk name, in snapshot order."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,14 +10,16 @@ from skep.domain.base import NodeId, lookup, pairs, replace
 from skep.domain.host_networks import EGRESS_ATTRIBUTE
 from skep.domain.identity import Role
 from skep.domain.messages.session import (
+    AssignedImage,
     NodeDirective,
     RegisterRequest,
+    RegistryCredentials,
     RetainedImage,
     VolumeDeleted,
 )
 from skep.domain.options.constraints import ENGINE_LABELS
 from skep.domain.rows.authority import Authority
-from skep.domain.rows.images import PORT_ATTRIBUTE, Image
+from skep.domain.rows.images import PORT_ATTRIBUTE, CachedImage, Image
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     MTU_ATTRIBUTE,
@@ -30,6 +32,7 @@ from skep.domain.rows.nodes import (
     NodeState,
     share_engine,
 )
+from skep.domain.rows.objects import Registry
 from skep.domain.rows.pool import POOL_ID, Brick, StorageDirective, StoragePool
 from skep.domain.spec.service import DOCKER
 from skep.manager.database.rpc.errors import already_exists
@@ -137,7 +140,26 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
         removed_volumes=removed_volumes,
         images=images_on(view, node_id),
         reboot=reboot,
+        cached_images=tuple(_cached_images_on(view, node_id)),
     )
+
+
+def _cached_images_on(view: View, node_id: NodeId) -> Iterator[AssignedImage]:
+    for image in view.all(CachedImage):
+        for copy in (copy for copy in image.copies if copy.node_id == node_id):
+            row = None if copy.is_complete else view.named(Registry, image.credentials_name)
+            login = row and RegistryCredentials(
+                server=row.name, username=row.username, password=row.password
+            )
+            yield AssignedImage(
+                id=image.id,
+                repository=image.repository,
+                digest=image.digest,
+                architectures=image.architectures,
+                credentials_name=image.credentials_name,
+                credentials=login,
+                is_known=copy.is_complete,
+            )
 
 
 def images_on(view: View, node_id: NodeId) -> tuple[RetainedImage, ...]:
@@ -179,7 +201,7 @@ def nodes_with_new_directive(
     changes: Sequence[Change], nodes: Iterable[NodeId]
 ) -> tuple[NodeId, ...]:
     """Return the subset of `nodes` that need a new directive after these changes."""
-    if any(isinstance(change.row, Authority | StoragePool) for change in changes):
+    if any(isinstance(change.row, Authority | Registry | StoragePool) for change in changes):
         return tuple(nodes)
     changed = {
         change.row.id: None
@@ -190,16 +212,19 @@ def nodes_with_new_directive(
         != (change.old.desired_role, change.old.removed_volumes, change.old.reboot)
     }
     for change in changes:
-        if isinstance(change.row, Image):
-            before = set() if change.old is None else _nodes_of(change.old)
-            after = set() if change.row is change.old else _nodes_of(change.row)
-            changed.update(dict.fromkeys(sorted(before ^ after)))
+        if isinstance(change.row, Image | CachedImage):
+            before = set() if change.old is None else _copies_of(change.old)
+            after = set() if change.row is change.old else _copies_of(change.row)
+            changed.update(dict.fromkeys(sorted(copy[0] for copy in before ^ after)))
     present = set(nodes)
     return tuple(node_id for node_id in changed if node_id in present)
 
 
-def _nodes_of(image: Any) -> set[NodeId]:
-    return {copy.node_id for copy in image.copies}
+def _copies_of(image: Any) -> set[tuple[NodeId, object]]:
+    """Return the nodes that store an image, with the part of their directives that can change."""
+    if isinstance(image, CachedImage):
+        return {(copy.node_id, (copy.is_complete, image.architectures)) for copy in image.copies}
+    return {(copy.node_id, None) for copy in image.copies}
 
 
 def changes_members(changes: Sequence[Change]) -> bool:

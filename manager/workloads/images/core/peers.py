@@ -3,14 +3,18 @@
 The nodes that use an image are ordered deterministically per image. Each node fetches from an
 earlier one, forming a tree in which only the root pulls from the registry. This cannot deadlock,
 even if managers briefly disagree about the set of nodes.
+
+Nodes that only keep a copy (see `cached`) come last, because they start later. If such a node gets
+a task during its download, its place changes, and a read timeout ends any cycle that results.
 """
 
 from __future__ import annotations
 
 import hashlib
 
+from skep.domain.base import NodeId
 from skep.domain.messages.images import PulledSources
-from skep.domain.rows.images import pulled_images
+from skep.domain.rows.images import CachedImage, cached_image_id, pulled_images
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Registry, Revision, Service
 from skep.domain.spec.imagename import select_credentials
@@ -21,11 +25,14 @@ from skep.manager.workloads.images.core.registry import address_of
 
 # Number of nodes that fetch an image from the same peer.
 FANOUT = 2
+# Each of these peers may cost a connection attempt before a pull fails.
+LAST_RESORT_LIMIT = 32
 
 
 def pulled_sources(view: View, digest: str, reader: str) -> PulledSources:
     """Return the peers from which a node should fetch a registry image."""
-    nodes = _nodes_using(view, digest, reader)
+    copies = [copy for row in view.all(CachedImage) if row.digest == digest for copy in row.copies]
+    nodes = _nodes_using(view, digest, reader, {copy.node_id for copy in copies})
     position = next((position for position, node in enumerate(nodes) if node.id == reader), None)
     if position is None:
         return PulledSources()
@@ -33,13 +40,15 @@ def pulled_sources(view: View, digest: str, reader: str) -> PulledSources:
     while parent:
         parent = (parent - 1) // FANOUT
         ancestors.append(nodes[parent])
-    fallbacks = [
-        node for node in nodes[: REPLICA_COUNT + 1] if node not in ancestors and node.id != reader
-    ]
+    complete = {copy.node_id for copy in copies if copy.is_complete}
+    first = complete | {node.id for node in nodes[: REPLICA_COUNT + 1]}
+    skipped = {reader, *(node.id for node in ancestors)}
+    others = sorted((n for n in nodes if n.id not in skipped), key=lambda n: n.id not in complete)
+    rest = [node for node in others if node.id not in first][:LAST_RESORT_LIMIT]
     return PulledSources(
-        preferred=tuple(address for node in ancestors if (address := address_of(node))),
-        fallbacks=tuple(address for node in fallbacks if (address := address_of(node))),
-        is_cache_node=position < REPLICA_COUNT,
+        preferred=tuple(map(address_of, ancestors)),
+        fallbacks=tuple(address_of(node) for node in others if node.id in first),
+        last_resort=tuple(map(address_of, rest)),
         has_fallbacks=any(can_store_images(node) and node.id != reader for node in view.all(Node)),
     )
 
@@ -48,8 +57,12 @@ def may_read_pulled(view: View, node_id: str, repository: str, digest: str, logi
     """Return whether a node may fetch a registry image from a peer.
 
     The node must have a task that uses the image, and the task's stack must have access to the
-    credentials named by `login`. An empty `login` means that none are required.
+    credentials named by `login`. An empty `login` means that none are required. A node that is
+    assigned a copy may also read the image with that copy's credentials.
     """
+    image = view.get(CachedImage, cached_image_id(repository, digest, login))
+    if image is not None and any(copy.node_id == node_id for copy in image.copies):
+        return True
     logins = [row.name for row in view.all(Registry)]
     for task in view.tasks_of_node(node_id):
         spec = revisions.spec_of(view, task.service_id, task.revision)
@@ -63,8 +76,8 @@ def may_read_pulled(view: View, node_id: str, repository: str, digest: str, logi
     return False
 
 
-def _nodes_using(view: View, digest: str, reader: str) -> list[Node]:
-    """Return the nodes that run or have run this image, in the image's peer order."""
+def _nodes_using(view: View, digest: str, reader: str, holders: set[NodeId]) -> list[Node]:
+    """Return the nodes that run, have run or store this image, in the image's peer order."""
     node_ids = dict[str, None]()
     specs = {
         (row.service_id, row.task_revision or row.number)
@@ -75,10 +88,12 @@ def _nodes_using(view: View, digest: str, reader: str) -> list[Node]:
         for task in view.tasks_of_service(service_id, include_extra=True):
             if task.node_id and not task.is_reported and (service_id, task.revision) in specs:
                 node_ids[task.node_id] = None
-    nodes = (view.get(Node, id_) for id_ in node_ids)
+    nodes = (view.get(Node, id_) for id_ in {*node_ids, *holders})
     reachable = [
         node for node in nodes if node is not None and (node.id == reader or address_of(node))
     ]
-    return sorted(
-        reachable, key=lambda node: hashlib.sha256(f"{digest}/{node.id}".encode()).digest()
-    )
+
+    def rank(node: Node) -> tuple[bool, bytes]:
+        return node.id not in node_ids, hashlib.sha256(f"{digest}/{node.id}".encode()).digest()
+
+    return sorted(reachable, key=rank)

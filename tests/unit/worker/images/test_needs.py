@@ -13,8 +13,13 @@ from unittest import mock
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.images import GetImageNeedsRequest, PulledSources
-from skep.domain.messages.session import NodeDirective, RegistryCredentials, RetainedImage
+from skep.domain.messages.images import GetImageNeedsRequest
+from skep.domain.messages.session import (
+    AssignedImage,
+    NodeDirective,
+    RegistryCredentials,
+    RetainedImage,
+)
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Revision
 from skep.domain.spec.container import PullPolicy
@@ -36,14 +41,13 @@ IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
 class Managers:
     store: MemoryStore
     are_up: bool = True
-    is_cache_node: bool = False
 
     async def call(self, method: str, request: Any, response: Any) -> Any:
         if not self.are_up:
             raise CallError(Code.UNAVAILABLE, "no leader")
         if isinstance(request, GetImageNeedsRequest):
             return image_needs(self.store.tables, request.references)
-        return PulledSources(is_cache_node=True) if self.is_cache_node else response()
+        return response()
 
     async def close(self) -> None: ...
 
@@ -162,16 +166,19 @@ def test_cache_retains_last_copies_of_image_missing_from_registry(
     monkeypatch.setattr(node_module, "PRESSURE_UNUSED_S", -1.0)
 
     async def body() -> None:
-        managers = Managers(MemoryStore(), is_cache_node=is_cache_node)
+        managers = Managers(MemoryStore())
         async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
             scope = images.store.for_login(registry.server, "")
             lost, unneeded, pushed = (scope.add(data) for data in (b"a", b"b", b"c"))
             images.store.add_pulled(lost.digest, (lost,))
             images.store.add_pulled(unneeded.digest, (unneeded,))
             images.store.add_pushed_image(scope, pushed.digest, (pushed,))
-            images.apply_directive(
-                NodeDirective(images=(RetainedImage(digest=pushed.digest, is_known=True),))
-            )
+            stored = RetainedImage(digest=pushed.digest, is_known=True)
+            images.apply_directive(NodeDirective(images=(stored,)))
+            copy = AssignedImage(id="a", repository=f"{registry.server}/web", digest=lost.digest)
+            # The blob stands for a whole image, and is not a valid manifest.
+            monkeypatch.setattr(images.copies, "_is_stored", lambda *_: True)
+            images.copies.assign((copy,) if is_cache_node else ())
             images.has_image = mock.AsyncMock(return_value=is_in_engine)
             managers.retain(f"{registry.server}/web:1", lost.digest)
             async for _ in images.remove_images(include_needed=True):

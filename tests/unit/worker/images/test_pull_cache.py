@@ -22,6 +22,7 @@ from skep.domain.manifest import parse_references
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
+    ImageReport,
     LocatePulledRequest,
     PulledSources,
 )
@@ -30,6 +31,7 @@ from skep.domain.spec.imagename import ImageName, parse_image
 from skep.rpc.registry import RegistryError
 from skep.runtime.env import Listener, real_env
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.images.adapters.copies import CopyKeeper
 from skep.worker.images.adapters.peers import Peers, node_links
 from skep.worker.images.adapters.pull_cache import PullCache
 from skep.worker.images.adapters.store import BlobStore
@@ -57,6 +59,8 @@ class Node:
         transfers = self.transfers = Transfers(env, self.work)
         self.images = PullCache(env, store, self.work, self.peers, transfers, calls, "")
         self.images.info = self._info
+        self.copies = CopyKeeper(env, store, self.work, self.images, calls)
+        self.reports = managers.reports
         self.listener: Listener | None = None
 
     async def _info(self) -> dict[str, Any]:
@@ -69,6 +73,7 @@ class Node:
         if self.listener is not None:
             await self.listener.close()
             self.listener = None
+        self.copies.assign(())
         await self.images.close()
 
     async def pull(self, name: ImageName, login: RegistryCredentials | None = None) -> int:
@@ -98,8 +103,12 @@ class Managers:
 
     def __init__(self, cluster: Cluster, index: int) -> None:
         self.cluster, self.index = cluster, index
+        self.reports = asyncio.Queue[str]()
 
     async def call(self, method: str, request: Any, response_type: Any) -> Any:
+        if isinstance(request, ImageReport):
+            self.reports.put_nowait(request.problem)
+            return response_type()
         if isinstance(request, CheckReaderRequest):
             return CheckReaderResponse()
         assert isinstance(request, LocatePulledRequest)
@@ -111,6 +120,7 @@ class Managers:
         return PulledSources(
             preferred=self.cluster.addresses(first),
             fallbacks=self.cluster.addresses(others),
+            last_resort=self.cluster.addresses([*range(max(self.index + 1, 3), 9)]),
             has_fallbacks=True,
         )
 
@@ -190,6 +200,19 @@ def test_a_node_gets_an_image_while_its_registry_is_down(tmp_path: Path) -> None
         assert await cluster.nodes[2].pull(name) > 3_000_000
 
     run(tmp_path, Registry(), 3, test)
+
+
+def test_any_node_with_the_image_is_a_source_if_the_registry_fails(tmp_path: Path) -> None:
+    async def test(cluster: Cluster) -> None:
+        name = cluster.put(large_image())
+        for node in cluster.nodes[:3]:
+            await node.close()
+        await cluster.nodes[3].pull(name)
+        cluster.registry.fail_status = 429
+        cluster.nodes[0] = Node(cluster, 0)
+        assert await cluster.nodes[0].pull(name) > 3_000_000
+
+    run(tmp_path, Registry(), 4, test)
 
 
 def test_private_image_requires_credentials_that_registry_accepts(tmp_path: Path) -> None:

@@ -7,22 +7,13 @@ from collections.abc import Collection
 import msgspec
 
 from skep.domain.base import Pairs, Struct, pairs, replace
+from skep.domain.options.constraints import normalize_architecture
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected
 
 # Additional architectures that each host can run, using Go and Docker names.
 _COMPATIBLE_ARCHITECTURES = {"amd64": {"386"}, "arm64": {"arm"}}
-# Maps kernel and QEMU architecture names to Go names.
-_ALIASES = {
-    "x86_64": "amd64",
-    "aarch64": "arm64",
-    "i386": "386",
-    "i686": "386",
-    "armv7l": "arm",
-    "armv6l": "arm",
-    "armhf": "arm",
-}
 _QEMU = "qemu-"
 _DEFAULTS = HealthCheck()
 _TIMINGS = ("interval_ns", "timeout_ns", "start_period_ns", "start_interval_ns", "retries")
@@ -160,16 +151,12 @@ def can_run_on(image_architecture: str, node_architecture: str, handlers: Collec
     `handlers` lists the node's binfmt_misc handlers, such as "qemu-aarch64".
     """
     image, node = (
-        _normalize_architecture(image_architecture),
-        _normalize_architecture(node_architecture),
+        normalize_architecture(image_architecture),
+        normalize_architecture(node_architecture),
     )
     if not image or not node or image == node or image in _COMPATIBLE_ARCHITECTURES.get(node, ()):
         return True
-    return any(_normalize_architecture(name.removeprefix(_QEMU)) == image for name in handlers)
-
-
-def _normalize_architecture(architecture: str) -> str:
-    return _ALIASES.get(architecture, architecture)
+    return any(normalize_architecture(name.removeprefix(_QEMU)) == image for name in handlers)
 
 
 def merge_health_checks(spec: HealthCheck | None, image: HealthCheck | None) -> HealthCheck | None:

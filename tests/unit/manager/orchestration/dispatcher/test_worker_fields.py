@@ -152,7 +152,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "LocateImageRequest": {MATCHED: "digest"},
     "LocatePulledRequest": {MATCHED: "digest"},
     "GetImageNeedsRequest": {MATCHED: "references"},
-    "ImageReport": {MATCHED: "digest", BOUNDED: "problem", SCALAR: "needs_space"},
+    "ImageReport": {MATCHED: "digest cached_id", BOUNDED: "problem", SCALAR: "needs_space"},
     "HistoryReport": {SCALAR: "now_s", NESTED: "batches"},
     "SampleBatch": {VALIDATED: "at_s", NESTED: "samples"},
     "Sample": {SCALAR: "subject values", BOUNDED: "service name"},

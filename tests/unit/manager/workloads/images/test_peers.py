@@ -65,7 +65,9 @@ def test_one_node_pulls_from_registry_and_others_form_a_tree() -> None:
         assert len(peers.preferred) <= 3
     nearest = [peers.preferred[0] for peers in by_address.values() if peers.preferred]
     assert max(map(nearest.count, nearest)) == 2, "no node serves more than two peers"
-    assert sum(peers.is_cache_node for peers in by_address.values()) == 2
+    for node_address, peers in by_address.items():
+        listed = {node_address, *peers.preferred, *peers.fallbacks, *peers.last_resort}
+        assert listed == by_address.keys(), "every node that may have the image is a source"
     # Adding another node does not move the existing nodes in the tree.
     assert sources(cluster(*range(11)))[root].preferred in ((), sources(store)[root].preferred)
 
@@ -87,7 +89,7 @@ def test_peer_sources_have_no_cycles() -> None:
 
 def test_single_node_has_no_peer_sources() -> None:
     alone = cluster(0, nodes=1)
-    assert pulled_sources(alone.tables, DIGEST, "n0") == PulledSources(is_cache_node=True)
+    assert pulled_sources(alone.tables, DIGEST, "n0") == PulledSources()
     assert pulled_sources(cluster(0).tables, DIGEST, "n0").has_fallbacks
     assert pulled_sources(cluster(0).tables, DIGEST, "n1") == PulledSources()
 
