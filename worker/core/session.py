@@ -56,6 +56,10 @@ MAX_CONNECT_DEADLINE_S = 4.0
 # A busy leader queues the worker and invites it later. If no invitation arrives within this time,
 # the worker registers anyway.
 INVITATION_TIMEOUT_S = 20.0
+# After a long disconnection, the workers of a large cluster rely on invitations, and connect
+# without one only this many reconnection windows apart. Otherwise, all of them would connect at
+# once when a partition heals.
+UNINVITED_WINDOWS = 5
 # The leader commits the node before it responds; this allows for a slow disk.
 REGISTER_DEADLINE_S = 5.0
 # The deadline grows after each timeout, up to this limit.
@@ -351,14 +355,16 @@ class SessionCore:
                 return self._handle_datagram_ack(number)
             case Invited(address):
                 is_elsewhere = self.phase is Phase.CONNECTING and self.address != address
-                if self.phase is not Phase.RESTING and not is_elsewhere:
+                if not (self._can_wait or is_elsewhere):
                     return []
                 self._leader = address
                 closed = self._disconnect(f"{address} is the leader")
                 self.is_invited = True
                 return [*closed, *self._connect(now, MAX_CONNECT_DEADLINE_S)]
-            case Queued() if self.phase is Phase.RESTING:
-                return self._set_timer(now + INVITATION_TIMEOUT_S * self._rng.uniform(0.5, 1.0))
+            case Queued() if self._can_wait:
+                closed, self.phase = self._disconnect("the leader is busy"), Phase.RESTING
+                due = now + INVITATION_TIMEOUT_S * self._rng.uniform(0.5, 1.0)
+                return [*closed, *self._set_timer(due)]
             case Queued():
                 return []
             case TimerFired(due):
@@ -380,6 +386,18 @@ class SessionCore:
                 self._request = replace(self._request, outages=outages.outages)
                 has_registered = self.phase in (Phase.REGISTERING, Phase.IN_SESSION)
                 return [Send(WorkerMessage(outages=outages))] if has_registered else []
+
+    @property
+    def _relies_on_invitation(self) -> bool:
+        """Whether a large cluster has been unreachable for a while, and datagrams used to work."""
+        has_datagrams = bool(self._return_within_s and self._acked_datagram)
+        return has_datagrams and self._failures > EXTEND_DEADLINE_AFTER
+
+    @property
+    def _can_wait(self) -> bool:
+        """Whether the worker has no connection attempt that is better than an invitation."""
+        is_blind = self.phase is Phase.CONNECTING and not self.is_invited
+        return self.phase is Phase.RESTING or (is_blind and self._relies_on_invitation)
 
     def _send_in_session(self, message: WorkerMessage) -> list[SessionEffect]:
         return [Send(message)] if self.phase is Phase.IN_SESSION else []
@@ -446,6 +464,8 @@ class SessionCore:
             # to its successor. If datagrams work, the new leader sends invitations during the first
             # half of that window.
             delay_s, min_fraction = self._return_within_s, 0.5 if self._acked_datagram else 0.0
+        elif self._relies_on_invitation:
+            delay_s = max(delay_s, UNINVITED_WINDOWS * self._return_within_s)
         return [*effects, *self._set_timer(now + delay_s * self._rng.uniform(min_fraction, 1.0))]
 
     def _disconnect(self, reason: str, *, is_lost: bool = False) -> list[SessionEffect]:

@@ -473,6 +473,25 @@ def test_worker_keeps_waiting_while_queued_by_leader() -> None:
     assert core.step(71.0, Queued()) == [], "the worker is already connecting"
 
 
+def test_worker_of_large_cluster_waits_for_invitation_after_long_partition() -> None:
+    core, now, rests = with_datagrams(return_within_s=4.0), 10.0, []
+    core.step(0.0, TimerFired(0.0))
+    core.step(0.1, DatagramAcknowledged(1))
+    for _ in range(5):
+        timer = core.step(now, Disconnected(core.connection, "timed out"))[-1]
+        assert isinstance(timer, SetTimer)
+        rests.append(round(timer.due - now, 1))
+        now = timer.due
+        assert addresses(core.step(now, TimerFired(now)))
+    assert rests == [4.0, 0.2, 0.4, 20.0, 20.0]
+    assert core.step(now, Queued()) == [
+        Disconnect("the leader is busy"),
+        SetTimer(now + INVITATION_TIMEOUT_S),
+    ]
+    assert addresses(core.step(now, Invited("m2:7100"))) == ["m2:7100"]
+    assert core.step(now, Queued()) == []
+
+
 def test_deadlines_grow_while_managers_are_too_busy() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
