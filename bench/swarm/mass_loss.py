@@ -1,7 +1,7 @@
 """Cut nine of ten simulated workers off from the managers, and check that they return unharmed.
 
 No other node may be marked down, no node may be marked down twice, the leader must stay, and no
-task may be replaced.
+task may be replaced, except for one in each service that has no task left.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
+from random import Random
 
 from bench.net.load import cpu_s
 from bench.report import Effort, Row, at_most, iterate_async, run
@@ -72,7 +73,9 @@ async def _measure(directory: Path, size: Size, is_brief: bool) -> AsyncGenerato
 async def _cut_and_restore(
     swarm: Swarm, cluster: Cluster, board: TaskTracker, is_brief: bool
 ) -> list[Row]:
-    info, lost = await cluster.info(), swarm.names[: swarm.size.lost]
+    info, lost = await cluster.info(), Random(0).sample(swarm.names, swarm.size.lost)
+    survivors = {*swarm.names} - {*lost}
+    served = {task.service_id for task in board.tasks.values() if task.node_id in survivors}
     pid, count, tasks = (
         swarm.managers.pid(await leader_of(cluster)),
         board.running(),
@@ -102,7 +105,9 @@ async def _cut_and_restore(
         Row("leader CPU time during the return", "s", return_cpu_s),
         at_most("further node losses", "", losses.total() - len(lost), 0),
         at_most("elections", "", (await cluster.info()).term - info.term, 0),
-        at_most("replacement tasks created", "", len(board.created - tasks), 0),
+        at_most(
+            "replacement tasks", "", len(board.created - tasks), swarm.size.services - len(served)
+        ),
     ]
 
 

@@ -72,6 +72,12 @@ def lose(stage: Stage, *names: str) -> None:
     stage.run()
 
 
+def bring_back(stage: Stage, name: str) -> None:
+    stage.store.commit(lambda tx: set_state(tx, stage.node(name).id, NodeState.READY, ""))
+    stage.register(name)
+    stage.run()
+
+
 def run_round(stage: Stage, after_s: float = 15.0) -> list[str]:
     """Run a round of the pacer, and return the names of the released tasks."""
     stage.advance(after_s)
@@ -100,21 +106,28 @@ def test_everything_is_replaced_within_three_minutes(stage: Stage) -> None:
 def test_pacing_ends_when_most_nodes_have_returned(stage: Stage) -> None:
     start(stage, spec(replicas=8))
     lose(stage, "n1", "n2", "n3")
-    stage.register("n1")
-    stage.register("n2")
-    stage.run()
+    stage.advance(15.0)
+    bring_back(stage, "n1")
+    bring_back(stage, "n2")
     run_round(stage, 3.0)
     assert count_tasks(stage) == 8, "the third node may be about to return too"
     run_round(stage)
     assert count_tasks(stage) == 10
 
 
+def test_replacements_wait_while_nodes_are_returning(stage: Stage) -> None:
+    start(stage, spec(replicas=8))
+    lose(stage, "n1", "n2", "n3")
+    stage.advance(60.0)
+    bring_back(stage, "n1")
+    assert run_round(stage, 3.0) == []
+
+
 def test_first_node_to_return_does_not_get_everything(stage: Stage) -> None:
     start(stage, spec(replicas=8))
     lose(stage, "n1", "n2", "n3", "n4")
     assert run_round(stage, 600.0) == []
-    stage.store.commit(lambda tx: set_state(tx, stage.node("n1").id, NodeState.READY, ""))
-    stage.register("n1")
+    bring_back(stage, "n1")
     assert run_round(stage, 1.0) == []
     assert len(run_round(stage)) == 6
 

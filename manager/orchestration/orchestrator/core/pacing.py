@@ -71,10 +71,13 @@ def plan_round(view: View, now_ns: int) -> list[Node | Task]:
         return [node for node in settled if is_over or node.id not in ages_ns]
     targets = [*(node for node in nodes if not node.is_mass_lost), *returned]
     capacity = sum(map(_takes_tasks, targets))
+    is_returning = len(ages_ns) + len(returned) < len(flagged)
     candidates = [
         candidate
         for tasks in (waiting.values() if capacity else ())
         for candidate in _list_candidates(view, tasks, ages_ns)
+        # While nodes are returning, the others are given until the last round.
+        if not (is_returning and candidate.covered and candidate.share < 1)
     ]
     candidates.sort(key=_priority)
     quota = max(capacity, math.ceil(math.fsum(candidate.share for candidate in candidates)))
