@@ -1,11 +1,11 @@
-"""Detects container settings that a node does not support, before the old task is stopped.
+"""Detects containers that cannot start on this node, before an old task is stopped.
 
-Engines validate devices, sysctls and similar settings only when a container starts. A preflight
-container with the same settings is therefore started first, with no volumes and a nonexistent
-command. If it fails for any other reason, the task is rejected and managers immediately try another
-node.
+Engines validate most settings only when a container starts. A preflight container with the same
+settings is therefore started first, with no volumes and a nonexistent command. If it fails for any
+other reason, the task is rejected and managers immediately try another node.
 
-A preflight check takes as long as a real start, so only a few settings trigger one. Successful
+A preflight check takes as long as a real start. It always runs for a task that waits to replace
+another (`prove`). For other tasks, only a few settings trigger one (`check`), and successful
 results are cached until a container fails to start.
 """
 
@@ -13,19 +13,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Hashable
-from typing import Any
+from collections.abc import AsyncIterator, Hashable, Sequence
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from skep.domain.base import replace
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import RunSpec
+from skep.domain.spec.storage import MountKind
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
+from skep.worker.engine.docker.adapters.start_check import check_start
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
+from skep.worker.engine.docker.core.create import ContainerInputs, create_body
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.logconfig import LogDefaults, parse_log_defaults
+from skep.worker.engine.docker.core.mounts import build_mount_config, is_below_any
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
 
@@ -38,6 +42,14 @@ CHECKED_FIELDS = (
 )
 # Maximum number of cached results. The cache is cleared when it is full.
 PASSED_LIMIT = 1000
+
+
+class _Trial(NamedTuple):
+    """A preflight container that the runtime has set up."""
+
+    container_id: str
+    has_started: bool
+    """Whether it started nevertheless, because an init process runs its command."""
 
 
 class PreflightChecker:
@@ -109,16 +121,53 @@ class PreflightChecker:
         async with lock:
             if key in self._passed:
                 return
-            await self._run(capabilities.translate_body(_preflight_body(body), record), record)
-            if len(self._passed) >= PASSED_LIMIT:
-                self._passed.clear()
-            self._passed.add(key)
+            trial = capabilities.translate_body(_preflight_body(body), record)
+            async with self._run(trial, record):
+                self._remember(key)
+
+    async def prove(
+        self, creation: ContainerInputs, record: ContainerRecord, *, may_mount: bool
+    ) -> None:
+        """Verify everything about a created container that does not need its command to run.
+
+        `may_mount` says whether its volumes may be mounted now; see `can_check_start`.
+
+        Raises:
+            Rejected: The container cannot start here.
+            Retryable: The check failed for a temporary reason.
+        """
+        task, run = creation.assignment.task, creation.run
+        key = (task.service_id, task.revision, creation.image.id)
+        # A crash loop must not double the number of starts.
+        if task.attempt and key in self._passed:
+            return
+        details = await self._api.inspect(record.container_id)
+        if details is None:
+            return
+        volumes = [mount.target for mount in run.mounts if mount.kind is MountKind.VOLUME]
+        unknown = [] if may_mount else volumes
+        if record.steps:
+            # The steps may still write to any of these.
+            unknown = [*(mount.target for mount in run.mounts), *creation.image.volumes]
+        body = _without_volumes(create_body(creation, record), creation, volumes)
+        capabilities = await self._api.get_capabilities()
+        async with self._run(capabilities.translate_body(body, record), record) as trial:
+            files_id = record.container_id if may_mount else trial.container_id
+            await check_start(self._api, details, files_id, unknown, has_init=trial.has_started)
+        self._remember(key)
+
+    def _remember(self, key: Hashable) -> None:
+        if len(self._passed) >= PASSED_LIMIT:
+            self._passed.clear()
+        self._passed.add(key)
 
     def clear_cache(self) -> None:
         """Discard cached results after a failed container start, as the node may have changed."""
         self._passed.clear()
 
-    async def _run(self, body: dict[str, Any], record: ContainerRecord) -> None:
+    @contextlib.asynccontextmanager
+    async def _run(self, body: dict[str, Any], record: ContainerRecord) -> AsyncIterator[_Trial]:
+        """Start a preflight container, and remove it when the context ends."""
         name = record.name + PREFLIGHT_SUFFIX
         try:
             # A killed agent may have left a container with this name.
@@ -127,13 +176,21 @@ class PreflightChecker:
             try:
                 preflight_record = replace(record, container_id=container_id)
                 await self._work.in_thread(self._files.link, preflight_record)
-                await self._api.start(container_id)
+                yield _Trial(container_id, has_started=await self._start(container_id))
             finally:
                 await self._work.in_thread(self._files.unlink, container_id)
                 await self._remove(container_id)
         except ApiError as error:
+            raise translate_error(error, "failed to start container") from error
+
+    async def _start(self, container_id: str) -> bool:
+        try:
+            await self._api.start(container_id)
+        except ApiError as error:
             if PROGRAM not in error.message:
-                raise translate_error(error, "failed to start container") from error
+                raise
+            return False
+        return True
 
     async def _remove(self, container: str) -> None:
         """Remove a preflight container. On failure, it is cleaned up later with the task."""
@@ -144,3 +201,16 @@ class PreflightChecker:
 def _preflight_body(body: dict[str, Any]) -> dict[str, Any]:
     host = {**body["HostConfig"], "Binds": [], "Mounts": []}
     return {**body, "Entrypoint": [PROGRAM], "Cmd": [], "HostConfig": host}
+
+
+def _without_volumes(
+    body: dict[str, Any], creation: ContainerInputs, volumes: Sequence[str]
+) -> dict[str, Any]:
+    """Return a preflight container's body with everything that is not in one of the `volumes`."""
+    mounts = tuple(item for item in creation.run.mounts if not is_below_any(item.target, volumes))
+    files = tuple(item for item in creation.files if not is_below_any(item.target, volumes))
+    host = {name: value for name, value in body["HostConfig"].items() if name != "Tmpfs"}
+    body = {**_preflight_body(body), "HostConfig": host | build_mount_config(mounts, files)}
+    if is_below_any(creation.run.working_dir or creation.image.working_dir, volumes):
+        body["WorkingDir"] = "/"
+    return body

@@ -35,7 +35,7 @@ from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.preflight import PreflightChecker
 from skep.worker.engine.docker.adapters.project import ProjectMounter
 from skep.worker.engine.docker.adapters.router import confine_router
-from skep.worker.engine.docker.adapters.start_check import can_check_start, check_start
+from skep.worker.engine.docker.adapters.start_check import can_check_start
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 from skep.worker.engine.docker.adapters.volumes import check_definitions, ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
@@ -225,7 +225,9 @@ class Preparer:
         body = create_body(creation, record)
         if capabilities.creates_bind_sources:
             await self.work.in_thread(check_bind_sources, run.mounts)
-        await self.preflight.check(run, body, record, capabilities)
+        is_waiting = creation.assignment.task.desired_state is DesiredState.READY
+        if not is_waiting:
+            await self.preflight.check(run, body, record, capabilities)
         # Creating a container already copies the image's files into empty volumes.
         check = check_definitions if creation.assignment.principal.is_admin else ensure_volumes
         try:
@@ -249,9 +251,8 @@ class Preparer:
             raise translate_error(error, "failed to create container") from error
         record = replace(record, is_start_withheld=True)
         await self.work.in_thread(self.files.write, record)
-        is_waiting = creation.assignment.task.desired_state is DesiredState.READY
-        if is_waiting and is_checkable:
-            await check_start(self.api, container_id)
+        if is_waiting:
+            await self.preflight.prove(creation, record, may_mount=is_checkable)
         return record
 
     async def _provide_mounts(self, creation: ContainerInputs, record: ContainerRecord) -> RunSpec:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from skep.domain.base import Pairs, Struct, pairs, replace
@@ -41,6 +41,12 @@ def build_mount_config(mounts: tuple[Mount, ...], files: tuple[FileMount, ...]) 
         for file in files
     ]
     return {"Binds": binds, "Mounts": api_mounts} | ({"Tmpfs": tmpfs} if tmpfs else {})
+
+
+def is_below_any(path: str, directories: Iterable[str]) -> bool:
+    """Return whether a path is one of the directories, or inside one."""
+    prefixes = tuple(f"{normalize_path(directory)}/" for directory in directories)
+    return f"{normalize_path(path)}/".startswith(prefixes)
 
 
 def has_mount_in_volume(mounts: Sequence[Mount], other_targets: Sequence[str]) -> bool:

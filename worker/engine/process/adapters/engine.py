@@ -18,6 +18,7 @@ from skep.domain.base import SECOND_NS, Pairs, TaskId
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import expand
+from skep.domain.rows.states import DesiredState
 from skep.domain.signals import parse_signal
 from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, PROCESS, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
@@ -49,6 +50,7 @@ from skep.worker.engine.process.adapters.log_rotator import LogRotator
 from skep.worker.engine.process.adapters.logread import TaskReader
 from skep.worker.engine.process.adapters.prepare import Preparer, TaskDefaults
 from skep.worker.engine.process.adapters.proc import Sweeper
+from skep.worker.engine.process.adapters.start_check import check_start
 from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import Tools, health_command
 from skep.worker.engine.process.core.records import SHIM_LOG_FILE, ExitRecord, exit_cause
@@ -144,6 +146,11 @@ class ProcessEngine:
             record = await self._preparing.in_thread(
                 self._preparer.write, directory, assignment, node, attached
             )
+            if assignment.task.desired_state is DesiredState.READY:
+                # Its pre-start steps may still create the working directory in a volume.
+                has_steps = record.mounts and assignment.spec.task.run.pre_start
+                run = None if has_steps else self._run_command
+                await check_start(self._preparing, TrackedTask(record, directory), self._tools, run)
         except BaseException:
             # An untracked task would never be detached. The next attempt reattaches it.
             self._work.spawn(undo, self._network.detach(task_id))
@@ -218,6 +225,11 @@ class ProcessEngine:
     async def _run_check_command(self, task: TrackedTask, health: HealthCheck) -> str | None:
         field, values = "spec.task.run.health.test", task.record.values
         test = health_command(tuple(expand(part, values, field) for part in health.test))
+        return await self._run_command(task, test, health.timeout_ns / SECOND_NS)
+
+    async def _run_command(
+        self, task: TrackedTask, test: tuple[str, ...], timeout_s: float
+    ) -> str | None:
         work = self._work.in_thread(probe.spawn, task, self._tools, test)
         spawning = self._work.spawn(f"engine-probe-{task.record.task_id}", work)
         try:
@@ -227,7 +239,7 @@ class ProcessEngine:
         except asyncio.CancelledError:
             spawning.add_done_callback(probe.abandon)
             raise
-        return await probe.wait_for_result(running, self._env.clock, health.timeout_ns / SECOND_NS)
+        return await probe.wait_for_result(running, self._env.clock, timeout_s)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         """Run a hook with the task's user, limits and networks. See `Engine.run_hook`."""

@@ -128,10 +128,9 @@ def test_executable_is_found_when_engine_reports_link_target(tmp_path: Path) -> 
     requested = []
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        if request.path.endswith("/json"):
-            return web.json_response({"Path": "sh", "Config": {"Env": ["PATH=/bin"]}})
         path = request.query["path"]
-        requested.append(path)
+        if request.method == "HEAD":
+            requested.append(path)
         stat = json.dumps({"mode": modes[path], "linkTarget": "/bin/busybox"})
         encoded = base64.b64encode(stat.encode()).decode()
         return web.Response(headers={"X-Docker-Container-Path-Stat": encoded})
@@ -139,7 +138,7 @@ def test_executable_is_found_when_engine_reports_link_target(tmp_path: Path) -> 
     async def body(url: str) -> None:
         api = DockerApi(new_env(), url)
         try:
-            await check_start(api, "web")
+            await check_start(api, {"Path": "sh", "Config": {"Env": ["PATH=/bin"]}}, "web")
         finally:
             await api.close()
 
