@@ -49,6 +49,7 @@ SCENARIOS = {
     "attachments": "tests.sim.scenarios.attachments:attachments",
     "own-names": "tests.sim.scenarios.own_names:own_names",
     "stable-addresses": "tests.sim.scenarios.addresses:stable_addresses",
+    "handovers": "tests.sim.scenarios.handovers:handovers",
     "address-storm": "tests.sim.scenarios.addresses:address_storm",
     "damaged-records": "tests.sim.scenarios.damaged_records:damaged_records",
     "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",

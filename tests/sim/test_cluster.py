@@ -232,6 +232,7 @@ STEPS = (
     "retention",
     "survivors",
     "stranded-restore",
+    "handovers",
     "stable-addresses",
     "stacks",
     "notifications",

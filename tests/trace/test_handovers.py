@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.claims import Claimant, list_requests, resolve_claims
+from skep.domain.claims import Claimant, add_requests, list_requests, resolve_claims
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.rows.objects import Network
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.order import Condition
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import (
     DOCKER,
     HttpRoute,
@@ -289,6 +290,21 @@ def test_a_service_keeps_its_storage_until_the_next_writer_is_prepared(stage: St
     assert nodes_of(stage, "db") == {before[0].node_id}
 
 
+@pytest.mark.parametrize("broken", ["a", "b"])
+def test_two_services_swap_their_volumes_only_if_both_are_prepared(
+    stage: Stage, broken: str
+) -> None:
+    other = replace(DATA, source="other")
+    start(stage, [], app("a", mounts=(DATA,)), app("b", mounts=(other,)))
+    before = running(stage, "a", "b")
+    versions = {"a": 2, "b": 2, broken: UNPULLABLE}
+    deploy(stage, app("a", versions["a"], mounts=(other,)), app("b", versions["b"], mounts=(DATA,)))
+    finish(stage, UpdateState.ROLLBACK_COMPLETED)
+    assert running(stage, "a", "b") == before
+    deploy(stage, app("a", 2, mounts=(other,)), app("b", 2, mounts=(DATA,)))
+    finish(stage)
+
+
 def test_a_successor_inherits_the_virtual_ip_behind_an_alias(stage: Stage) -> None:
     fields = KINDS["alias"][1]
     start(stage, [], app("web", **fields))
@@ -312,6 +328,21 @@ def test_another_stack_does_not_get_a_host_during_a_rename(stage: Stage) -> None
         ]
     )
     assert [name for name in labels if list_requests(labels[name])] == ["site"]
+
+
+def test_a_service_that_releases_a_route_keeps_its_earlier_definition() -> None:
+    """Both specs name their first route and its load balancer alike."""
+    earlier = routing_of(app("web", routes=(replace(ROUTE, port=81), HttpRoute(host="gone.test"))))
+    current = routing_of(app("web", routes=(HttpRoute(host="new.test", port=82),)))
+    labels = dict(add_requests(current.labels, earlier.labels, (HOST,)))
+    ports = {
+        rule: labels[
+            f"traefik.http.services.{labels[name[:-4] + 'service']}.loadbalancer.server.port"
+        ]
+        for name, rule in labels.items()
+        if name.endswith(".rule")
+    }
+    assert ports == {HOST: "81", "Host(`new.test`)": "82"}
 
 
 def test_a_new_service_may_publish_the_port_of_one_that_is_being_removed(stage: Stage) -> None:

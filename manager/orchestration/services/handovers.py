@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from skep.domain.rows.objects import Service
+from collections.abc import Iterable
+
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
 from skep.manager.database.store.core.tables import View
+
+_PREPARED = (TaskState.READY, TaskState.STARTING, TaskState.RUNNING)
 
 
 def list_replaced(view: View, service: Service | None) -> list[Service]:
@@ -12,9 +17,27 @@ def list_replaced(view: View, service: Service | None) -> list[Service]:
     stack = None if service is None else view.get(Stack, service.stack_id or "")
     if service is None or stack is None or stack.update is None:
         return []
-    return [
-        old
-        for name in stack.update.removed
-        if (old := view.named(Service, name)) and old.handover and old.stack_id == stack.id
-        if any(new.name == service.name and new.is_stop_first for new in old.handover.successors)
-    ]
+    rows = (view.named(Service, name) for name in stack.update.removed)
+    return [old for old in rows if old is not None and _stops_for(old, service)]
+
+
+def awaits_predecessor(view: View, service: Service, writers: Iterable[Task]) -> bool:
+    """Return whether one of a service's previous `writers` is not yet certain to be stopped.
+
+    Until then, stopping the service's own tasks would only make it unavailable for longer.
+    """
+    for service_id, revision in {(t.service_id, t.revision) for t in writers if t.is_wanted}:
+        old = view.get(Service, service_id)
+        if old is None or old.is_removing or not _stops_for(old, service):
+            continue
+        if not any(
+            task.is_wanted and task.revision != revision and task.status.state in _PREPARED
+            for task in view.tasks_of_service(service_id)
+        ):
+            return True
+    return False
+
+
+def _stops_for(old: Service, service: Service) -> bool:
+    is_named = any(new.name == service.name and new.is_stop_first for new in old.list_successors())
+    return is_named and old.stack_id == service.stack_id

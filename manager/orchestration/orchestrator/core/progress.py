@@ -228,7 +228,9 @@ def _may_take_over(snapshot: Snapshot, slot: Slot) -> bool:
     is_ready = snapshot.can_start(current) and (
         current.start_at_ns is None or current.start_at_ns <= snapshot.now_ns
     )
-    return is_held_back(snapshot, slot) and (is_ready or not slot.is_serving)
+    return is_held_back(snapshot, slot) and (
+        not slot.is_serving or (is_ready and not snapshot.awaits_predecessor())
+    )
 
 
 def _is_first_start(slot: Slot) -> bool:

@@ -47,6 +47,7 @@ from skep.manager.orchestration.orchestrator.core.progress import (
     last_rejected_task,
     slot_update,
 )
+from skep.manager.orchestration.orchestrator.core.restart import OTHER_SERVICE_RECHECK_NS
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_given_up,
@@ -323,6 +324,8 @@ def _hand_over(
     if any(slot.current.node_id is None for slot in held_back):
         # Nothing notifies us when other services free capacity.
         plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
+    if held_back and snapshot.awaits_predecessor():
+        plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
     for slot in held_back:
         if (slot.current.start_at_ns or 0) > snapshot.now_ns:
             plan.recheck(slot.current.start_at_ns or 0)

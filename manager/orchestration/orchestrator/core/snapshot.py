@@ -35,6 +35,7 @@ from skep.manager.orchestration.scheduler.core.requirements import (
     is_pinned,
 )
 from skep.manager.orchestration.services.budgets import find_budget, find_peers
+from skep.manager.orchestration.services.handovers import awaits_predecessor
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.stopped import find_blocker
 from skep.manager.orchestration.volumes.divergence import why_must_keep
@@ -80,6 +81,8 @@ class Snapshot:
     """The nodes for which `has_capacity` has been called."""
     previous_writers: Callable[[], Sequence[Task]] = tuple
     """Returns the tasks of other services that must exit before this service uses its storage."""
+    awaits_predecessor: Callable[[], bool] = bool
+    """Returns whether one of `previous_writers` may still keep running, in a handover."""
     protected_task_revision: Callable[[], int | None] = lambda: None
     """Returns the task revision that new tasks must use if starting the pre-update revision would
     downgrade the service's data.
@@ -492,6 +495,7 @@ def read_snapshot(
         capacity_checks.append(node_id)
         return capacity.has_capacity(node_id, task)
 
+    writers = functools.cache(lambda: previous_writers(view, service))
     return Snapshot(
         service=service,
         tasks=tasks,
@@ -504,7 +508,8 @@ def read_snapshot(
         excludes_successor=functools.cache(is_excluding),
         base_task_revision=base_task_revision(view, service),
         capacity_checks=capacity_checks,
-        previous_writers=functools.cache(lambda: previous_writers(view, service)),
+        previous_writers=writers,
+        awaits_predecessor=functools.cache(lambda: awaits_predecessor(view, service, writers())),
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
         must_keep=lambda task: bool(why_must_keep(view, task)),

@@ -1,0 +1,113 @@
+"""Renames and moves of ports, routes and aliases lose no requests, on both data planes."""
+
+from __future__ import annotations
+
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from skep.cli.errors import Exit
+from tests.support.local_cluster import eventually
+from tests.support.netcluster import CommandFailed
+from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(scope="module", params=["relay", "kernel"])
+def site(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Site]:
+    with routed_cluster(request.param, tmp_path_factory.mktemp("handovers")) as running:
+        yield running
+
+
+class Visitor:
+    """Reaches a stack through an ingress port, a host-mode port, a route and an alias."""
+
+    def __init__(self, site: Site, stack: str) -> None:
+        self._site, self._stack = site, stack
+        self._port, self._host_port = site.net.port(), site.net.port()
+        self.fields = {
+            "ports": [
+                f"{self._port}:{TARGET}",
+                {"target": TARGET, "published": self._host_port, "mode": "host"},
+            ],
+            "x-http": f"{stack}.test",
+            "networks": {"default": {"aliases": ["api"]}},
+            "deploy": {"mode": "global", "update_config": {"x-healthy-deadline": "20s"}},
+        }
+        self.names = ["api"]
+
+    def start(self, **services: dict[str, Any]) -> None:
+        result = self._site.deploy(self._stack, **services)
+        assert result.returncode == 0, result.stderr
+        self.agent = self._site.net.agent(f"{self._stack}_default")
+        eventually(lambda: set(self._visit().values()) == {"old"}, WAIT_S)
+
+    def _visit(self) -> dict[str, str]:
+        results = {}
+        for at in self._site.routers:
+            for name, browser in (
+                ("ingress", Browser("", self._port)),
+                ("host mode", Browser("", self._host_port)),
+                ("route", Browser(f"{self._stack}.test")),
+            ):
+                try:
+                    response = browser.get(at)
+                    results[f"{name} {at}"] = response.version or f"{name}: {response.status}"
+                except OSError as error:
+                    results[f"{name} {at}"] = f"{name}: {error}"
+        for name in self.names:
+            try:
+                [body] = self.agent.do("fetch", host=name, port=TARGET)
+                results[name] = body.partition(" ")[0] or f"{name}: no response"
+            except CommandFailed as error:
+                results[name] = f"{name}: {error}"
+        return results
+
+    def watch(
+        self, change: Callable[[], subprocess.CompletedProcess[str]], last: str, code: int = 0
+    ) -> set[str]:
+        """Return all responses during a change, after which `last` must respond everywhere."""
+        seen = Counter[str]()
+        with ThreadPoolExecutor() as pool:
+            changing = pool.submit(change)
+            while not changing.done():
+                seen.update(self._visit().values())
+        assert changing.result().returncode == code, changing.result().stderr
+        self._site.net.settle()
+        assert set(self._visit().values()) == {last}
+        print(seen)
+        return set(seen) | {last}
+
+    def deploy(self, last: str, code: int = 0, **services: dict[str, Any]) -> set[str]:
+        return self.watch(lambda: self._site.deploy(self._stack, "--prune", **services), last, code)
+
+
+def test_a_rename_a_failed_rename_and_a_rollback_lose_no_request(site: Site) -> None:
+    visitor = Visitor(site, "renamed")
+    visitor.start(web=app("old") | visitor.fields)
+    # As nginx does, this client resolves the alias only once.
+    visitor.names += visitor.agent.names("api")
+    typo = app("typo") | visitor.fields | {"command": ["nosuch", "{{.Task.Address}}"]}
+    assert visitor.deploy("old", Exit.ROLLED_BACK, typo=typo) == {"old"}
+    assert visitor.deploy("new", site=app("new", START_S="2") | visitor.fields) == {"old", "new"}
+    rollback = ("stack", "rollback", "renamed")
+    seen = visitor.watch(lambda: site.cluster.run(*rollback, within_s=WAIT_S), "old")
+    assert seen == {"old", "new"}
+
+
+def test_a_proxy_takes_over_from_the_service_that_it_depends_on(site: Site) -> None:
+    visitor = Visitor(site, "proxied")
+    policy = {"deploy": {"mode": "global", "update_config": {"monitor": "0s"}}}
+    fields = visitor.fields | policy
+    visitor.start(web=app("old") | fields)
+    proxy = app("new", START_S="2") | fields | {"depends_on": ["web"]}
+    web = app("old") | policy | {"x-http": "other.test"}
+    assert visitor.deploy("new", web=web, proxy=proxy) == {"old", "new"}
+    assert Browser("other.test").get(site.routers[0]).version == "old"
