@@ -96,6 +96,13 @@ def can_overlap(
     return not (has_files or compete_for_node(old, new, nodes))
 
 
+def may_compete(spec: ServiceSpec) -> bool:
+    """Return whether `compete_for_node` can be true for a spec."""
+    container = spec.task.run.container
+    has_devices = bool(container.devices or container.device_requests)
+    return has_devices or container.network_mode == "host" or spec.task.engine == PROCESS
+
+
 def compete_for_node(old: ServiceSpec, new: ServiceSpec, nodes: Iterable[Node]) -> bool:
     """Return whether the tasks of two services may need the same socket or device of a node."""
     first, second = old.task.run.container, new.task.run.container

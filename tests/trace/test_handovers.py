@@ -10,6 +10,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.claims import Claimant, add_requests, list_requests, resolve_claims
 from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Network
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState
@@ -33,9 +34,11 @@ from skep.domain.spec.service import (
 from skep.explain.handovers import describe_handover
 from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
+from skep.manager.orchestration.services.listening import find_policy, record_listening
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage
+from tests.trace.support.stage import Stage, spec
 from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop
+from tests.trace.test_release_watch import crash
 from tests.trace.test_stack_order import after, exists, service, update
 from tests.trace.test_storage_handover import nodes_of, running
 
@@ -64,8 +67,8 @@ def app(name: str, version: int = 1, **changes: Any) -> ServiceSpec:
 
 
 def deploy(stage: Stage, *services: ServiceSpec, dependencies: Any = (), **options: Any) -> None:
-    spec = shop(*services, networks=NETWORKS, dependencies=dependencies)
-    stage.deploy(spec, **{"prune": True} | options)
+    stack = shop(*services, networks=NETWORKS, dependencies=dependencies)
+    stage.deploy(stack, **{"prune": True} | options)
 
 
 class Client:
@@ -246,6 +249,52 @@ def test_an_optional_dependency_must_not_fail_if_it_is_a_successor(stage: Stage)
     assert client.seen["80/tcp"] == ["web"]
 
 
+def test_a_renamed_service_without_a_check_must_listen_if_its_predecessor_did(stage: Stage) -> None:
+    def make(name: str) -> ServiceSpec:
+        return spec(name, command=("serve", "1"), engine=DOCKER, image="app", ports=(HTTP,))
+
+    start(stage, [], make("web"))
+    [old] = running(stage, "web")
+    listener = replace(old, status=replace(old.status, listening=Listening.YES))
+    stage.store.commit(lambda tx: record_listening(tx, listener))
+    deploy(stage, make("site"))
+    stage.settle()
+    policy = find_policy(stage.store.tables, stage.task("site.1"))
+    assert policy is not None
+    assert policy.is_required
+
+
+def test_removing_a_successor_fails_the_deploy(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)))
+    deploy(stage, app("site", UNPULLABLE, ports=(HTTP,)))
+    run(stage, 4)
+    stage.remove("site")
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert client.seen["80/tcp"] == ["web"]
+
+
+def test_a_restart_of_dependents_does_not_end_a_paused_handover(stage: Stage) -> None:
+    order = (after("a", "b", Condition.STARTED, is_restarted=True),)
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("a"), app("b"))
+    services = app("site", UNPULLABLE, ports=(HTTP,)), app("a"), app("b")
+    deploy(stage, *services, dependencies=order, keep_on_failure=True)
+    run(stage, 4)
+    stage.advance(400)
+    assert update(stage).state is UpdateState.PAUSED
+    stage.update(app("b", 2))
+    run(stage)
+    assert (update(stage).state, client.seen["80/tcp"]) == (UpdateState.COMPLETED, ["web"])
+
+
+def test_a_rollback_after_the_release_recreates_the_old_service_first(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("other"))
+    deploy(stage, app("site", ports=(HTTP,)), app("other", 2))
+    finish(stage)
+    crash(stage, "other.1")
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert (client.seen["80/tcp"], exists(stage, "site")) == (["web", "site", "web"], False)
+
+
 def test_a_service_without_tasks_hands_over_to_one_without_tasks(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), replicas=0))
     deploy(stage, app("site", ports=(HTTP,), replicas=0))
@@ -310,7 +359,10 @@ def test_a_successor_inherits_the_virtual_ip_behind_an_alias(stage: Stage) -> No
     start(stage, [], app("web", **fields))
     [cached] = stage.service("web").vips
     for name in ("site", "third"):
-        deploy(stage, app(name, **fields))
+        for _ in range(2):
+            # The second deploy follows the switch, while the old service still runs.
+            deploy(stage, app(name, **fields), app(f"slow-{name}"))
+            run(stage, 4, stalled=(f"slow-{name}",))
         finish(stage, seconds=8)
         assert cached in stage.service(name).vips[1:]
 

@@ -39,7 +39,7 @@ class Visitor:
             ],
             "x-http": f"{stack}.test",
             "networks": {"default": {"aliases": ["api"]}},
-            "deploy": {"mode": "global", "update_config": {"x-healthy-deadline": "20s"}},
+            "deploy": {"mode": "global"},
         }
         self.names = ["api"]
 
@@ -94,7 +94,10 @@ def test_a_rename_a_failed_rename_and_a_rollback_lose_no_request(site: Site) -> 
     visitor.start(web=app("old") | visitor.fields)
     # As nginx does, this client resolves the alias only once.
     visitor.names += visitor.agent.names("api")
-    typo = app("typo") | visitor.fields | {"command": ["nosuch", "{{.Task.Address}}"]}
+    typo = visitor.fields | {
+        "command": ["nosuch", "{{.Task.Address}}"],
+        "deploy": {"mode": "global", "update_config": {"x-healthy-deadline": "3s"}},
+    }
     assert visitor.deploy("old", Exit.ROLLED_BACK, typo=typo) == {"old"}
     assert visitor.deploy("new", site=app("new", START_S="2") | visitor.fields) == {"old", "new"}
     rollback = ("stack", "rollback", "renamed")

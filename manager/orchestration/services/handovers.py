@@ -12,13 +12,25 @@ from skep.manager.database.store.core.tables import View
 _PREPARED = (TaskState.READY, TaskState.STARTING, TaskState.RUNNING)
 
 
-def list_replaced(view: View, service: Service | None) -> list[Service]:
-    """Return the pruned services that must exit before a task of this service starts."""
-    stack = None if service is None else view.get(Stack, service.stack_id or "")
-    if service is None or stack is None or stack.update is None:
+def list_pruned_predecessors(view: View, service: Service) -> list[Service]:
+    """Return the services that the stack's update prunes, and that hand over to this service."""
+    stack = view.get(Stack, service.stack_id or "")
+    if stack is None or stack.update is None:
         return []
     rows = (view.named(Service, name) for name in stack.update.removed)
-    return [old for old in rows if old is not None and _stops_for(old, service)]
+    return [
+        old
+        for old in rows
+        if old is not None and old.stack_id == stack.id
+        if any(new.name == service.name for new in old.list_successors())
+    ]
+
+
+def list_replaced(view: View, service: Service | None) -> list[Service]:
+    """Return the pruned services that must exit before a task of this service starts."""
+    if service is None:
+        return []
+    return [old for old in list_pruned_predecessors(view, service) if _stops_for(old, service)]
 
 
 def awaits_predecessor(view: View, service: Service, writers: Iterable[Task]) -> bool:

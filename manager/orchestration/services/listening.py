@@ -13,6 +13,7 @@ from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.handovers import list_pruned_predecessors
 from skep.manager.orchestration.services.revisions import same_tasks, spec_of
 
 # Every release of a service that does not use its ports is delayed by this time.
@@ -58,8 +59,11 @@ def find_policy(view: View, task: Task) -> ListenPolicy | None:
 def _find_previous(view: View, task: Task) -> Revision | None:
     """Return the revision of the tasks that the task's release replaces, if any."""
     service = view.get(Service, task.service_id)
-    if service is None or service.update is None or task.revision != service.task_revision:
+    if service is None or task.revision != service.task_revision:
         return None
+    if service.update is None:
+        old = next(iter(list_pruned_predecessors(view, service)), None)
+        return old and view.get(Revision, revision_id(old.id, old.task_revision))
     base = view.get(Revision, revision_id(service.id, service.update.base_revision))
     return base and view.get(Revision, revision_id(service.id, base.task_revision or base.number))
 

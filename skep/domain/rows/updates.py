@@ -179,3 +179,5 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """The `removed` services that a rollback can recreate from a previously running spec."""
     awaiting_promotion: tuple[str, ...] = ()
     """If the update cannot continue until a user promotes services, their names."""
+    is_restart: bool = False
+    """Whether it only restarts the dependents of a service that was updated outside a deploy."""

@@ -48,12 +48,10 @@ class DependencyChecker:
         self._view = view
         self._now_ns = now_ns
         self._update = update
-        self._optional = optional_dependencies(stack.spec.dependencies)
-        if self._optional:
-            # A deploy must not complete without a service that replaces another.
-            rows = (row for row in view.all(Service) if row.handover and row.stack_id == stack.id)
-            successors = {new.name for row in rows for new in row.list_successors()}
-            self._optional = self._optional - successors
+        rows = (row for row in view.all(Service) if row.handover and row.stack_id == stack.id)
+        self._successors = {new.name for row in rows for new in row.list_successors()}
+        # A deploy must not complete without a service that replaces another.
+        self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
         self._dependencies: dict[str, list[Dependency]] = {}
         self._dependents: dict[str, list[Dependency]] = {}
         for dependency in stack.spec.dependencies:
@@ -164,7 +162,11 @@ class DependencyChecker:
         for change in self._update.services:
             status = self.service(change.name)
             is_ignored = self.is_optional(change.name) or self._is_dropped(change)
-            if change.is_waiting or status is None or is_ignored:
+            if change.is_waiting or is_ignored:
+                continue
+            if change.name in self._successors and (status is None or status.service.is_removing):
+                return change.name, "it was removed"
+            if status is None:
                 continue
             if reason := self._failure_reason(change, status):
                 return change.name, reason

@@ -177,6 +177,7 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
             base_revision=stack.complete_revision or None,
             started_at_ns=tx.now_ns,
             keep_on_failure=True,
+            is_restart=True,
             message="update in progress",
             author=author_of(tx),
         )
@@ -296,7 +297,8 @@ def complete(tx: Transaction, stack: Stack) -> None:
     watch = start_watch(tx, stack, update)
     stack = replace(stack, update=update, complete_revision=stack.revision, watch=watch)
     tx.update(stack)
-    finish_handovers(tx, stack)
+    if not update.is_restart:
+        finish_handovers(tx, stack)
     if update.prune:
         prune_networks(tx, stack, stack.spec)
     rows = ((spec, tx.named(Service, spec.name)) for spec in stack.spec.services)

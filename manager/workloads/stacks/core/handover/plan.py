@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -16,9 +16,12 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
-from skep.domain.updates import can_overlap, compete_for_node
+from skep.domain.updates import can_overlap, compete_for_node, may_compete
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.handover import storage
+
+# The topic of all candidates that have routes.
+_ROUTED = ()
 
 
 def plan_deploy(
@@ -124,13 +127,17 @@ class _Planner:
         self._served = {service.name: find_served(service, predecessors) for service in services}
         current = {service.name: service.spec for service in services}
         unfinished = {new.name for old in predecessors for new in old.list_successors()}
-        self._candidates = []
+        self._candidates: dict[str, _Candidate] = {}
+        # A stack may have hundreds of services, so they are not compared in pairs.
+        self._by_topic: dict[Hashable, list[str]] = {}
         for item in spec.services:
             declared = get_declared(item)
             missing = subtract(declared, self._served.get(item.name, Exposure()))
             is_new = item.name not in current or item.name in unfinished
             if is_new or not missing.is_empty or item != current[item.name]:
-                self._candidates.append(_Candidate(item, declared, missing, is_new))
+                self._candidates[item.name] = _Candidate(item, declared, missing, is_new)
+                for topic in (*_list_topics(declared), *((_ROUTED,) if declared.requests else ())):
+                    self._by_topic.setdefault(topic, []).append(item.name)
 
     def plan(self) -> dict[str, ServiceHandover]:
         """Return the handover of each service that has one, by name."""
@@ -145,16 +152,18 @@ class _Planner:
         successors, released = [], []
         heirs = self._heirs.get(old.name, old.heirs)
         gives_storage = storage.may_give_up_storage(old, self._specs.get(old.name))
-        is_relevant = is_pruned or gives_storage or heirs or served.requests or not lost.is_empty
-        for new in self._candidates if is_relevant else ():
-            if new.spec.name == old.name:
-                continue
-            # A new route may take some of the requests from a route that remains.
-            gains = _select(new.missing, replace(lost, requests=served.requests))
+        # A new route may take some of the requests from a route that remains.
+        affected = replace(lost, requests=served.requests)
+        related = self._find_related(affected).union(heirs)
+        if gives_storage or (is_pruned and may_compete(old.spec)):
+            related.update(self._candidates)
+        for name in sorted(related.intersection(self._candidates) - {old.name}):
+            new = self._candidates[name]
+            gains = _select(new.missing, affected)
             taken = _select(lost, new.declared)
             if gains.is_empty:
                 taken = Exposure(requests=taken.requests)
-            successor = Successor(name=new.spec.name, gains=gains, is_heir=new.spec.name in heirs)
+            successor = Successor(name=name, gains=gains, is_heir=name in heirs)
             takes_storage = successor.is_heir or (
                 gives_storage and storage.takes_storage(self._tx, new.spec, old, self._specs)
             )
@@ -162,8 +171,8 @@ class _Planner:
                 is_stop_first = self._is_stop_first(old, new.spec, takes_storage=takes_storage)
                 successors.append(replace(successor, is_stop_first=is_stop_first))
                 released.append(taken)
-        names = {new.name for new in successors}
-        successors += (Successor(name=name, is_heir=True) for name in heirs if name not in names)
+        names = {successor.name for successor in successors}
+        successors += (Successor(name=heir, is_heir=True) for heir in heirs if heir not in names)
         if not successors and withheld.is_empty:
             return None
         handover = ServiceHandover(
@@ -171,7 +180,7 @@ class _Planner:
             released=combine(released),
             withheld=withheld,
             is_pruned=is_pruned,
-            delays_update=self._may_delay(old, successors),
+            delays_update=self._may_delay(old, successors, combine(released)),
         )
         return _with_routes(handover, old)
 
@@ -192,23 +201,29 @@ class _Planner:
             old.spec, new, tasks, self._tx.all(Node)
         )
 
-    def _may_delay(self, old: Service, successors: Sequence[Successor]) -> bool:
-        """Return whether the successors can get ready while a service keeps its previous spec."""
-        specs = [(self._specs.get(new.name), new) for new in successors]
-        needed = [
-            (spec, new)
-            for spec, new in specs
-            if spec is not None and (new.is_stop_first or not new.gains.is_empty)
-        ]
-        return (
-            bool(needed)
-            and old.name in self._specs
-            and not any(
-                compete_for_node(old.spec, spec, self._tx.all(Node))
-                for spec, new in needed
-                if not new.is_stop_first
-            )
+    def _may_delay(self, old: Service, successors: Sequence[Successor], released: Exposure) -> bool:
+        """Return whether a service should keep its previous spec until its successors are ready."""
+        declared = [new for new in successors if new.name in self._specs]
+        if old.name not in self._specs or not declared:
+            return False
+        if any(new.is_stop_first for new in declared):
+            return True
+        specs = (self._specs[new.name] for new in declared)
+        return not released.is_empty and not any(
+            compete_for_node(old.spec, spec, self._tx.all(Node)) for spec in specs
         )
+
+    def _find_related(self, exposure: Exposure) -> set[str]:
+        """Return the candidates that declare one of these port numbers, hosts or aliases."""
+        topics = _list_topics(exposure)
+        if exposure.requests:
+            topics.add(_ROUTED if ALL_HOSTS in topics else ALL_HOSTS)
+        return {name for topic in topics for name in self._by_topic.get(topic, ())}
+
+
+def _list_topics(exposure: Exposure) -> set[Hashable]:
+    numbers = (port.published for port in exposure.ports)
+    return {*numbers, *map(host_of, exposure.requests), *exposure.aliases}
 
 
 def _select(part: Exposure, other: Exposure) -> Exposure:

@@ -238,14 +238,21 @@ def _pass_on_vips(tx: Transaction, old: Service) -> Service:
 
     Clients such as nginx resolve a name only when they start.
     """
-    for successor in old.list_successors():
-        for network in dict(successor.gains.aliases):
-            new, row = tx.named(Service, successor.name), tx.named(Network, network)
-            if new is None or row is None or new.is_removing or new.stack_id != old.stack_id:
-                continue
+    handover = old.handover or ServiceHandover()
+    # If a later deploy has followed the switch, the aliases count as withheld.
+    has_served = any(task.healthy_at_ns for task in tx.tasks_of_service(old.id))
+    aliases = {*handover.released.aliases, *(handover.withheld.aliases if has_served else ())}
+    for new in tuple(tx.all(Service)) if aliases else ():
+        is_leaving = new.is_removing or (new.handover is not None and new.handover.is_pruned)
+        if new.id == old.id or new.stack_id != old.stack_id or is_leaving:
+            continue
+        uses = new.spec.task.networks
+        networks = {u.network for u in uses if any((u.network, a) in aliases for a in u.aliases)}
+        for row in filter(None, (tx.named(Network, name) for name in sorted(networks))):
             own = sum(vip.network_id == row.id for vip in new.vips)
             moved = [vip for vip in old.vips if vip.network_id == row.id and not vip.is_fixed]
             if own and (moved := moved[: max(VIPS_LIMIT - own, 0)]):
                 old = replace(old, vips=tuple(vip for vip in old.vips if vip not in moved))
-                tx.update(replace(new, vips=(*new.vips, *moved)))
+                new = replace(new, vips=(*new.vips, *moved))
+                tx.update(new)
     return old
