@@ -500,7 +500,8 @@ class TaskMachine:
 
     def _get_listen_age_s(self, at: EventTime) -> float | None:
         """Return how long the task has had to listen, or None if its listeners are irrelevant."""
-        if self._listen_since is None or self._stop is not None or self.is_finished:
+        has_exited = self.is_finished or self._exit is not None
+        if self._listen_since is None or self._stop is not None or has_exited:
             return None
         return at.now - self._listen_since
 

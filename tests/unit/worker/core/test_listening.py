@@ -7,10 +7,11 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call, CallSucceeded, StartCall, TaskEffect
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.protocol import ExistingTask, PortState, PortWatch, Started
+from skep.worker.engine.protocol import ExistingTask, Exit, PortState, PortWatch, Started
 from tests.unit.worker.core.test_task import T1, Driver
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at
@@ -124,6 +125,17 @@ def test_exit_code_decides_if_the_task_exits_before_it_listens(code: int, state:
     task = Server(OPTIONAL)
     task.ended(code, 1.0)
     assert task.status.state is state
+
+
+def test_late_result_does_not_make_an_exited_task_ready() -> None:
+    task = Server(OPTIONAL)
+    spec = task.machine.assignment.spec
+    retried = replace(spec.task, restart=RestartPolicy(condition=RestartCondition.ON_FAILURE))
+    task.machine.assignment = replace(task.machine.assignment, spec=replace(spec, task=retried))
+    exit_ = Exit(exit_code=1, finished_at_ns=0, is_provisional=True)
+    task.machine.step(at(1.0), CallSucceeded(T1, Call.WAIT, exit_))
+    task.observe(1.0, listens=True)
+    assert (task.status.state, task.status.is_ready) == (TaskState.STARTING, False)
 
 
 def test_only_a_permanent_failure_to_inspect_the_task_ends_the_wait() -> None:
