@@ -5,6 +5,8 @@ See `skep.domain.listening`. All state is in the task's status, so a restarted a
 
 from __future__ import annotations
 
+import math
+
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.listening import describe_ports
 from skep.domain.messages.session import Assignment
@@ -29,9 +31,9 @@ def begin(policy: ListenPolicy | None, status: TaskStatus) -> TaskStatus:
         return forget(status)
     if status.state is not TaskState.STARTING:
         return status
-    if not policy.wait_ns:
+    if policy.wait_ns == 0:
         return _as_ready(status, Listening.WAIVED)
-    bound_ns = 0 if policy.is_required else policy.wait_ns
+    bound_ns = 0 if policy.is_required else policy.wait_ns or 0
     return replace(status, listening=Listening.AWAITED, start_bound_ns=bound_ns)
 
 
@@ -46,9 +48,9 @@ def build_watch(assignment: Assignment, status: TaskStatus, age_s: float) -> Por
     policy, timeout_s = assignment.listen, None
     assert policy is not None, assignment.task.id
     if status.listening is Listening.AWAITED:
-        wait_s = policy.wait_ns / SECOND_NS
+        wait_s = _get_wait_s(policy)
         until_s = wait_s if status.awaits_readiness else min(wait_s, REPORT_AFTER_S)
-        timeout_s = max(0.0, until_s - age_s)
+        timeout_s = None if math.isinf(until_s) else max(0.0, until_s - age_s)
     return PortWatch(
         ports=policy.ports,
         address="" if assignment.spec.task.run.container.network_mode else assignment.task.address,
@@ -80,14 +82,18 @@ def find_failure(policy: ListenPolicy, status: TaskStatus, state: PortState, age
     if status.listening is not Listening.AWAITED or not _is_over(policy, age_s):
         return ""
     return (
-        f"unlike earlier tasks, it did not listen within {policy.wait_ns / SECOND_NS:g} s on "
+        f"unlike earlier tasks, it did not listen within {_get_wait_s(policy):g} s on "
         + _describe(state)
     )
 
 
+def _get_wait_s(policy: ListenPolicy) -> float:
+    return math.inf if policy.wait_ns is None else policy.wait_ns / SECOND_NS
+
+
 def _is_over(policy: ListenPolicy, age_s: float) -> bool:
     # A timer may fire a rounding error early.
-    return age_s + 0.01 >= policy.wait_ns / SECOND_NS
+    return age_s + 0.01 >= _get_wait_s(policy)
 
 
 def _describe(state: PortState) -> str:

@@ -11,6 +11,7 @@ from skep.domain.listening import find_awaited_ports
 from skep.domain.rows.listening import Listening, ListenPolicy, ListenRecord
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.handovers import list_pruned_predecessors
@@ -47,7 +48,9 @@ def find_policy(view: View, task: Task) -> ListenPolicy | None:
         return ListenPolicy(ports=ports)
     deadline_ns = spec.update.healthy_deadline_ns
     if record is not None and record.has_listener and not any(map(_is_mixed, (record, before))):
-        return ListenPolicy(ports=ports, wait_ns=deadline_ns, is_required=True)
+        # A database may be recovering or migrating its files. Its update still fails in time.
+        limit_ns = None if has_writable_storage(spec, (task,)) else deadline_ns
+        return ListenPolicy(ports=ports, wait_ns=limit_ns, is_required=True)
     is_likely = before.has_listener or (revision.listeners or before).has_listener
     wait_ns = LIKELY_WAIT_NS if is_likely else WAIT_NS
     if spec.autoscale is not None and spec.can_sleep:

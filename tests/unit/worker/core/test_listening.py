@@ -88,6 +88,14 @@ def test_task_that_must_listen_fails() -> None:
     )
 
 
+def test_task_without_a_limit_stays_unready() -> None:
+    task = Server(replace(REQUIRED, wait_ns=None))
+    task.observe(9999.0, listens=False)
+    assert task.status.is_unready
+    assert task.watch is not None
+    assert task.watch.timeout_s is None
+
+
 def test_task_of_a_release_that_does_not_listen_is_not_awaited() -> None:
     assert Server(ListenPolicy(ports=(80,))).summarize() == (Listening.WAIVED, True)
 
@@ -131,7 +139,9 @@ def test_late_result_does_not_make_an_exited_task_ready() -> None:
     task = Server(OPTIONAL)
     spec = task.machine.assignment.spec
     retried = replace(spec.task, restart=RestartPolicy(condition=RestartCondition.ON_FAILURE))
-    task.machine.assignment = replace(task.machine.assignment, spec=replace(spec, task=retried))
+    task.machine.assignment = replace(
+        task.machine.assignment, spec=replace(spec, task=retried, ports=())
+    )
     exit_ = Exit(exit_code=1, finished_at_ns=0, is_provisional=True)
     task.machine.step(at(1.0), CallSucceeded(T1, Call.WAIT, exit_))
     task.observe(1.0, listens=True)

@@ -23,6 +23,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
+from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.listening import find_policy, record_listening
 from tests.unit.manager.api.control.memorystore import MemoryStore
@@ -68,11 +69,11 @@ class History:
         service = self.get_service()
         self.store.transact(lambda tx: revisions.change(tx, service, spec))
 
-    def find_wait(self) -> tuple[int, bool]:
+    def find_wait(self) -> tuple[int | None, bool]:
         task = self.build_task()
         policy = self.store.transact(lambda tx: find_policy(tx, task))
         assert policy is not None
-        return policy.wait_ns // SECOND_NS, policy.is_required
+        return policy.wait_ns and policy.wait_ns // SECOND_NS, policy.is_required
 
 
 @pytest.mark.parametrize(
@@ -99,6 +100,11 @@ def test_declared_ports(spec: ServiceSpec, ports: tuple[int, ...] | None) -> Non
         ((), WEB, (30, False)),
         ((YES,), WEB, REQUIRED),
         ((YES,), with_run(image="new"), REQUIRED),
+        (
+            (YES,),
+            with_run(mounts=(Mount(kind=MountKind.VOLUME, source="data", target="/data"),)),
+            (None, True),
+        ),
         ((YES,), with_run(args=("new",)), (60, False)),
         ((YES,), replace(WEB, exposed=(ExposedPort(target=81),)), (60, False)),
         ((YES, WAIVED), WEB, (60, False)),
@@ -109,7 +115,7 @@ def test_declared_ports(spec: ServiceSpec, ports: tuple[int, ...] | None) -> Non
     ],
 )
 def test_wait_depends_on_earlier_tasks(
-    states: tuple[Listening, ...], spec: ServiceSpec, wait: tuple[int, bool]
+    states: tuple[Listening, ...], spec: ServiceSpec, wait: tuple[int | None, bool]
 ) -> None:
     history = History(*states)
     history.change(spec)
