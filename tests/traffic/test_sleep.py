@@ -150,7 +150,7 @@ def test_clients_get_an_error_if_no_task_starts(site: Sleepers) -> None:
     why = partial(site.net.cluster.skep, "service", "why")
     eventually(lambda: "no task was ready within the wake timeout" in why(broken.name), WITHIN_S)
     assert "no-such-program" in why(broken.name)
-    assert f"no task accepted them on port {TARGET}" in why(deaf.name)
+    assert f"not listening on port {TARGET}" in why(deaf.name)
 
 
 def test_a_thousand_connections_pass_a_small_accept_queue(site: Sleepers) -> None:
