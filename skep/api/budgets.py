@@ -154,6 +154,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "container_id": WORD,
         "volumes": Budget(length=8 * KIB, items=256, total=64_000),
     },
+    "StopCheckResult": {"message": TEXT},
     "Cause": {
         "details": Budget(length=8 * KIB, items=32, total=8000),
         "data_node_ids": Budget(length=1 * KIB, items=32, total=8000),

@@ -61,6 +61,7 @@ def release_identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], boo
         networks=tuple(NetworkUse(network=name) for name in networks),
         run=replace(
             with_stop_policy(spec.task.run, stop_policy(RunSpec())),
+            safe_to_stop=None,
             configs=_sorted_files(spec.task.run.configs),
             secrets=_sorted_files(spec.task.run.secrets),
         ),
@@ -231,6 +232,7 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
         health=HealthCheck(test=("NONE",)) if task.engine == DOCKER else None,
         ready=None,
         leader=None,
+        safe_to_stop=None,
         pre_start=(),
         post_start=(),
         pre_stop=(),

@@ -1,10 +1,10 @@
-"""Describes checks that could not be started, and kills that are delayed."""
+"""Describes checks that could not be started or that block a stop, and delayed kills."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from skep.domain.rows.objects import Task, TaskStatus
+from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.tasktext import Text
@@ -38,6 +38,14 @@ def describe_unknown(status: TaskStatus) -> Text:
     if not (status.is_health_unknown and status.state is TaskState.RUNNING):
         return ""
     return status.check_error or "its node cannot report its status"
+
+
+def describe_budget_wait(service: Service, tasks: Sequence[Task]) -> Text:
+    """Return what a service's stops wait for, with the output of a failing safe-to-stop check."""
+    for task in tasks if service.budget_wait else ():
+        if (result := task.stop_check_result) is not None and result.message:
+            return f"{service.budget_wait} (check of {task.name}: " + result.message + ")"
+    return service.budget_wait
 
 
 def describe_replacement(task: Task, now_ns: int) -> str:

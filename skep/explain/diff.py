@@ -22,7 +22,7 @@ from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, Service
 from skep.domain.spec.storage import FileReference
 from skep.explain.mounts import describe_mount
 
-_TESTS = ("task.run.health.test", "task.run.ready.test", "task.run.leader.test")
+_TESTS = tuple(f"task.run.{name}.test" for name in ("health", "ready", "leader", "safe_to_stop"))
 # Maximum number of field names in a summary, so that it fits in a table row.
 SUMMARY_LIMIT = 4
 # Shown where a spec uses the image's value.

@@ -32,6 +32,7 @@ from skep.explain.advice import (
     rollback_command,
 )
 from skep.explain.autoscale import describe_history
+from skep.explain.checks import describe_budget_wait
 from skep.explain.images import list_cache_warnings
 from skep.explain.recovery import AHEAD_ADVICE
 from skep.explain.text import format_duration, join_names, pluralize
@@ -331,8 +332,10 @@ def _autoscale_problems(inputs: DiagnosisInput) -> list[Observation]:
 
 
 def _budget_findings(inputs: DiagnosisInput) -> list[Observation]:
-    wait = inputs.service.budget_wait
-    advice = "it continues automatically once enough members are available"
+    wait = str(describe_budget_wait(inputs.service, inputs.tasks))
+    is_checked = any(task.stop_check and task.is_wanted for task in inputs.tasks)
+    condition = "the check passes" if is_checked else "enough members are available"
+    advice = f"it continues automatically once {condition}"
     return [Observation(subject="budget", message=wait, advice=advice)] if wait else []
 
 

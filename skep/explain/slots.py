@@ -198,7 +198,8 @@ def _diagnose_running(
         return message, drains.stop_jobs_advice(node)
     if node.availability is Availability.DRAIN and not survives_drain(service.spec):
         if service.budget_wait:
-            return f"node {node.name} is drained; the task is kept by the disruption budget", ""
+            rule = "its safe-to-stop check" if task.stop_check else "the disruption budget"
+            return f"node {node.name} is drained; the task is kept by {rule}", ""
         message = "moved" if task.pinned_node_id is None else "stopped"
         return f"node {node.name} is drained; the task is being {message}", ""
     if task.status.is_health_unknown:

@@ -1,4 +1,4 @@
-"""Parses a service's health check and readiness check."""
+"""Parses a service's health, readiness and safe-to-stop checks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from skep.domain.base import replace
-from skep.domain.options.health import CHECK, HEALTH, READY_DEFAULTS
+from skep.domain.options.health import CHECK, HEALTH, READY_DEFAULTS, SAFE_TO_STOP_DEFAULTS
 from skep.domain.options.option import Option
 from skep.domain.spec.service import DOCKER, INHERITED_TIMINGS, HealthCheck
 from skep.stackfile import keys
@@ -37,7 +37,14 @@ def read_ready(cursor: Cursor) -> HealthCheck | None:
     return read_check(cursor, READY_DEFAULTS)
 
 
-def read_check(cursor: Cursor, defaults: HealthCheck) -> HealthCheck | None:
+def read_safe_to_stop(cursor: Cursor) -> HealthCheck | None:
+    """Read a service's `x-safe-to-stop` section. Return None if it is disabled."""
+    return read_check(cursor, SAFE_TO_STOP_DEFAULTS, keys.SAFE_TO_STOP)
+
+
+def read_check(
+    cursor: Cursor, defaults: HealthCheck, section: keys.Section = keys.CHECK
+) -> HealthCheck | None:
     """Read a check that is either a command or a map. Return None if it is disabled."""
     timings: dict[str, Any] = {}
     if cursor.is_list:
@@ -53,7 +60,7 @@ def read_check(cursor: Cursor, defaults: HealthCheck) -> HealthCheck | None:
             )
         test = _read_command(cursor)
     else:
-        fields = cursor.fields(keys.CHECK)
+        fields = cursor.fields(section)
         if _is_disabled(fields):
             return None
         test, timings = _read_test(fields, CHECK), _read_timings(fields)

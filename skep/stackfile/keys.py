@@ -180,6 +180,7 @@ CHECK = replace(
     name="a check",
     unsupported={"x-http": "use 'http'", "x-tcp": "use 'tcp'"},
 )
+SAFE_TO_STOP = replace(_options("x-safe-to-stop", "disable"), unsupported=CHECK.unsupported)
 MEMBERS = _options("x-members", "max_unavailable")
 SCHEDULE = _options("x-schedule")
 BUDGET = _options("x-disruption-budget")

@@ -26,7 +26,7 @@ Path = tuple[str, ...]
 
 _COMMANDS = {("command",), ("entrypoint",)}
 # Checks that can be written as a command or as a map.
-_CHECKS = {("x-ready",), ("x-members", "leader")}
+_CHECKS = {("x-ready",), ("x-safe-to-stop",), ("x-members", "leader")}
 _MEMBERS = ("x-members",)
 _REPLACED = {*_COMMANDS, ("healthcheck", "test"), *((*check, "test") for check in _CHECKS)}
 _BY_NAME = {

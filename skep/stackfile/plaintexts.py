@@ -18,7 +18,8 @@ _BRACES_AS_TEMPLATE = '{{"{{"}}'
 
 
 _PLAIN = (
-    *("command", "args", "health.test", "ready.test", "leader.test", "working_dir"),
+    *("command", "args", "working_dir"),
+    *("health.test", "ready.test", "leader.test", "safe_to_stop.test"),
     *("container.labels", "container.extra_hosts"),
     *("pre_start", "post_start", "pre_stop"),
 )

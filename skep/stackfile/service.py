@@ -31,7 +31,7 @@ from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
 from skep.stackfile.files import Files
-from skep.stackfile.health import NO_TEST, read_health, read_ready
+from skep.stackfile.health import NO_TEST, read_health, read_ready, read_safe_to_stop
 from skep.stackfile.logs import read_log
 from skep.stackfile.members import with_members
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
@@ -185,6 +185,8 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
         settings["task.run.health"] = fields.read("healthcheck", read_health, None)
     if "x-ready" in fields:
         settings["task.run.ready"] = fields.read("x-ready", read_ready, None)
+    if "x-safe-to-stop" in fields:
+        settings["task.run.safe_to_stop"] = fields.read("x-safe-to-stop", read_safe_to_stop, None)
     if "x-schedule" in fields:
         settings["schedule"] = fields.read("x-schedule", _schedule, None)
     settings["autoscale"] = fields.read(autoscale.KEY, autoscale.read_autoscale, None)

@@ -1,9 +1,10 @@
-"""Disruption budgets with real containers, volumes and a node that loses power."""
+"""Disruption budgets with real containers, volumes and a node that loses power or is isolated."""
 
 from __future__ import annotations
 
 from tests.compose.cluster import Cluster, Project
 from tests.support.dockerd import BUSYBOX
+from tests.support.local_cluster import eventually
 
 STACK = f"""
 services:
@@ -63,4 +64,43 @@ def test_update_and_drain_wait_for_a_lost_member(cluster: Cluster) -> None:
     finally:
         project.skep("node", "update", "n2", "n3", "--availability", "active")
     project.skep("service", "wait", "quorum_db")
+    project.skep("stack", "rm", "quorum")
+
+
+def test_drain_waits_for_an_isolated_member(cluster: Cluster) -> None:
+    project = cluster.project("quorum", {"compose.yaml": STACK, ".env": "VERSION=1"})
+    project.skep("deploy", "quorum")
+    before, isolated = containers(cluster), cluster.nodes[2]
+    chain = "chain input { type filter hook input priority -300; udp dport 4789 drop; }"
+    isolated.execute("nft", f"table inet isolation {{ {chain}; }}")
+    try:
+        eventually(lambda: "Isolated" in project.skep("node", "ls"), 60.0, "n3 is isolated")
+        assert "(node n3 is isolated)" in drain(project, "--timeout", "4s", code=3)
+        assert containers(cluster) == before
+    finally:
+        isolated.execute("nft", "delete table inet isolation")
+    try:
+        drain(project)
+        assert containers(cluster) == [before[0], b""]
+    finally:
+        project.skep("node", "update", "n2", "--availability", "active")
+    project.skep("stack", "rm", "quorum")
+
+
+def test_deploy_waits_for_the_safe_to_stop_check(cluster: Cluster) -> None:
+    check = "    x-safe-to-stop: cat /tmp/safe\n    stop_signal"
+    files = {"compose.yaml": STACK.replace("    stop_signal", check), ".env": "VERSION=1"}
+    project = cluster.project("quorum", files)
+    project.skep("deploy", "quorum")
+    before = containers(cluster)
+    project.write({".env": "VERSION=2"})
+    output = project.skep("deploy", "quorum", "--timeout", "6s", codes=(3,))
+    assert "repeat the deploy with --force" in output
+    assert "can't open '/tmp/safe'" in output
+    assert containers(cluster) == before
+    cluster.nodes[1].execute("docker", "exec", before[1].decode(), "touch", "/tmp/safe")
+    eventually(lambda: containers(cluster)[1] != before[1], 60.0, "the member on n2 stops")
+    assert containers(cluster)[0] == before[0]
+    project.skep("deploy", "quorum", "--force")
+    assert before[0] not in containers(cluster)
     project.skep("stack", "rm", "quorum")

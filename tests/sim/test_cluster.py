@@ -26,6 +26,7 @@ from tests.sim.environment.world import simulate
 from tests.sim.long import scenario
 from tests.sim.operations import table
 from tests.sim.operations.starters import list_kinds
+from tests.sim.scenarios import budgets
 
 pytestmark = pytest.mark.sim
 
@@ -62,6 +63,8 @@ def _run(job: Job) -> int | str | None:
         return ablations.find_failing_seed(argument)
     if name == "operation":
         return table.run_covering_cells(OperationKind(argument))
+    if name == "budget variant":
+        return simulate(argument, budgets.SCRIPTED[argument], 0).digest
     return simulate(name, scenario(name), argument).digest
 
 
@@ -266,7 +269,20 @@ def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _jobs_for("budgets", 0, 4, 8), ids=_name)
+_BUDGET_VARIANTS = (
+    "isolation",
+    "unready survivors",
+    "checked group",
+    "late result",
+    "unsafe rollback",
+)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [*_jobs_for("budgets", 0, 4, 8), *(("budget variant", name) for name in _BUDGET_VARIANTS)],
+    ids=_name,
+)
 def test_disruption_budget_holds(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 

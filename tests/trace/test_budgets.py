@@ -164,15 +164,6 @@ def test_member_that_becomes_unready_is_replaced_next() -> None:
     assert stop_order(stage) == ["db.3", "db.1", "db.2"]
 
 
-def test_fix_reaches_all_members_of_a_cluster_without_a_quorum() -> None:
-    stage = start(members())
-    for task in serving(stage).values():
-        set_status(stage, task, is_ready=False)
-    stage.update(members("2"))
-    stage.settle()
-    assert len(stop_order(stage)) == 3
-
-
 def test_start_first_consumes_nothing() -> None:
     def stateless(image: str) -> ServiceSpec:
         health = HealthCheck(test=("CMD", "true"))

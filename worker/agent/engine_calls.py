@@ -174,7 +174,7 @@ class EngineCalls:
                 return await engine.start(task_id)
             case Call.WAIT:
                 return await self._wait(engine, task_id)
-            case Call.PROBE | Call.READY_PROBE | Call.LEADER_PROBE | Call.WATCH_PORTS:
+            case _ if call in CHECK_CALLS or call is Call.WATCH_PORTS:
                 return await self._probe(engine, effect)
             case Call.PREPARE:
                 return await self._prepare(engine, effect)
@@ -203,6 +203,9 @@ class EngineCalls:
             return await engine.watch_ports(task_id, effect.watch)
         assert check is not None, task_id
         await self.time.wait_to_check(effect.assignment.principal, check)
+        is_added = effect.call is Call.STOP_PROBE and has_deployer_hooks(effect.assignment)
+        if is_added and self.check_volumes:
+            await self.check_volumes(task_id)
         if effect.call is Call.PROBE and (probe := builtin_equivalent(check, effect.assignment)):
             # An agent that is not root cannot inspect a container's sockets, and runs the command.
             with contextlib.suppress(Retryable):

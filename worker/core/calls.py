@@ -16,7 +16,7 @@ TERMINATING_CALLS = _MUST_SUCCEED | {Call.DRAIN, Call.PRE_STOP}
 """Calls that terminate a task. Each cancels all other calls except WAIT and LEADER_PROBE; canceled
 calls deliver no result.
 """
-CHECK_CALLS = frozenset({Call.PROBE, Call.READY_PROBE, Call.LEADER_PROBE})
+CHECK_CALLS = frozenset({Call.PROBE, Call.READY_PROBE, Call.LEADER_PROBE, Call.STOP_PROBE})
 _CANCELLED = frozenset(Call) - _MUST_SUCCEED - {Call.WAIT, Call.LEADER_PROBE}
 
 

@@ -47,7 +47,12 @@ MAX_REPORT_DELAY_S = 300.0
 EXPIRY_S = 20.0
 # A check without a result is repeated at least this often.
 RETRY_S = 5.0
-CHECK_NAMES = {Call.PROBE: "health", Call.READY_PROBE: "readiness", Call.LEADER_PROBE: "leader"}
+CHECK_NAMES = {
+    Call.PROBE: "health",
+    Call.READY_PROBE: "readiness",
+    Call.LEADER_PROBE: "leader",
+    Call.STOP_PROBE: "safe-to-stop",
+}
 
 
 class ConditionTracker:

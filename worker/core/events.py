@@ -35,7 +35,8 @@ class Call(enum.Enum):
 
     PRE_START, POST_START and PRE_STOP run the service's hooks. DRAIN waits until the task has no
     in-flight requests. PROBE, READY_PROBE and LEADER_PROBE run the health, readiness and leader
-    checks. WATCH_PORTS waits until a task without a check starts or stops listening.
+    checks, and STOP_PROBE runs the safe-to-stop check. WATCH_PORTS waits until a task without a
+    check starts or stops listening.
     """
 
     PREPARE = "prepare"
@@ -47,6 +48,7 @@ class Call(enum.Enum):
     READY_PROBE = "ready_probe"
     LEADER_PROBE = "leader_probe"
     WATCH_PORTS = "watch_ports"
+    STOP_PROBE = "stop_probe"
     DRAIN = "drain"
     PRE_STOP = "pre_stop"
     STOP = "stop"

@@ -68,10 +68,10 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
 
 
 def has_deployer_hooks(assignment: Assignment) -> bool:
-    """Return whether a task's volumes must be validated before its `pre_stop` hooks run.
+    """Return whether a task's volumes must be validated before a command prepares its stop.
 
-    A deployer can change these hooks without creating a new task. Specs with admin-only mounts are
-    exempt, because an admin has already approved them.
+    A deployer can change `pre_stop` hooks and the safe-to-stop check without creating a new task.
+    Specs with admin-only mounts are exempt, because an admin has already approved them.
     """
     return not assignment.principal.is_admin and not any(
         map(find_unsafe_mount, assignment.spec.task.run.mounts)

@@ -58,6 +58,7 @@ from skep.worker.core.final_status import (
 from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
+from skep.worker.core.stop_check import StopCheck
 from skep.worker.engine.core.causes import classify_health_failure
 from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, PortState, Prepared, Started
 
@@ -122,6 +123,7 @@ class TaskMachine:
         self._hooks_done: set[Call] = set()
         self._warning: Text = ""
         self._checks = TaskChecks()
+        self._stop_check = StopCheck()
         self._calls = Calls()
         self._effects: list[TaskEffect] = []
 
@@ -160,6 +162,7 @@ class TaskMachine:
             self._adopt(at, existing, existing.started)
         else:
             self._resume(at, is_prepared=existing is not None)
+        self._receive_stop_check(at, self.assignment)
         return self._flush(at)
 
     def step(self, at: EventTime, event: TaskEvent) -> list[TaskEffect]:
@@ -221,6 +224,7 @@ class TaskMachine:
             self._set_listen_policy(at, assignment)
         if assignment.task.kill_delay_ns is not None:
             self._schedule_kill(at, assignment.task)
+        self._receive_stop_check(at, assignment)
         return self.set_desired(at, assignment.task.desired_state)
 
     def set_desired(self, at: EventTime, desired: DesiredState) -> list[TaskEffect]:
@@ -546,14 +550,18 @@ class TaskMachine:
             self._schedule(at, call, self._checks.limit_delay_s(call, tracker.delay_s(at.now)))
 
     def _check_not_started(self, at: EventTime, call: Call, reason: Text) -> None:
-        if self._is_checking(call):
+        if call is Call.STOP_PROBE:
+            self._stop_checked(at, "could not be started: " + reason)
+        elif self._is_checking(call):
             self._change_status(self._checks.record_no_result(call, reason, self.status, at.now))
             self._schedule_check(at, call)
 
     def _probed(self, at: EventTime, call: Call, result: Text | Healthy | None) -> None:
+        output = None if isinstance(result, Healthy) else result
+        if call is Call.STOP_PROBE:
+            self._stop_checked(at, output)
         if not self._is_checking(call):
             return
-        output = None if isinstance(result, Healthy) else result
         if isinstance(result, Healthy):
             self._update_status(written_file=result.written_file)
         self._change_status(self._checks.record_result(call, output, self.status, at.now))
@@ -562,6 +570,20 @@ class TaskMachine:
         elif call is not Call.LEADER_PROBE and self._checks.are_passing:
             self._become_running(at, TaskReason.HEALTHY)
         self._schedule_check(at, call)
+
+    def _receive_stop_check(self, at: EventTime, assignment: Assignment) -> None:
+        if self._stop_check.receive(assignment, at.now):
+            self._schedule_stop_check(at, 0.0)
+
+    def _stop_checked(self, at: EventTime, output: Text | None) -> None:
+        if not self.is_finished:
+            self._change_status(self._stop_check.record_result(output, self.status, at.now))
+            self._schedule_stop_check(at, self._stop_check.delay_s)
+
+    def _schedule_stop_check(self, at: EventTime, delay_s: float) -> None:
+        is_needed = self._stop_check.check is not None and self.may_run and self._stop is None
+        if is_needed and Call.STOP_PROBE not in self._calls.busy:
+            self._schedule(at, Call.STOP_PROBE, delay_s)
 
     def _kill_unhealthy(self, at: EventTime, *, may_wait: bool) -> None:
         """Stop an unhealthy task. A task that is up first waits for its turn."""
@@ -599,6 +621,10 @@ class TaskMachine:
                 self._stop_process(at)
             case Call.WATCH_PORTS:
                 self._watch_ports(at)
+            case Call.STOP_PROBE:
+                if self._stop_check.check is not None and self._calls.start(call):
+                    self._stop_check.record_start()
+                    self._effects.append(StartCall(call, self.assignment, self._stop_check.check))
             case _:
                 self._call(call)
         if call is Call.DRAIN:

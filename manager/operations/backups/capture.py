@@ -111,7 +111,9 @@ class VolumeCapture:
         if reason := self._why_abort(copy, node_id):
             raise BackupFailed(reason)
         if tasks := holds.running_tasks(self.context.view, self.job.operation.id):
-            raise NotReady(f"{tasks[0].name} has not stopped", WaitReason.TASK_EXIT, tasks[0].name)
+            service = self.context.view.get(Service, tasks[0].service_id)
+            reason = (service.budget_wait if service else "") or f"{tasks[0].name} has not stopped"
+            raise NotReady(reason, WaitReason.TASK_EXIT, tasks[0].name)
 
     def _why_abort(self, copy: VolumeCopy | None, node_id: NodeId) -> str:
         if copy is None:

@@ -13,9 +13,13 @@ from skep.domain.members import budget_of
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.modes import REPLICAS_LIMIT
 from skep.domain.spec.service import DisruptionBudget, ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
+
+# A safe-to-stop check is enforced together with the budget, but does not imply a limit.
+_NO_LIMIT = DisruptionBudget(max_unavailable=REPLICAS_LIMIT)
 
 
 def find_budget(view: View, service: Service) -> DisruptionBudget | None:
@@ -25,7 +29,10 @@ def find_budget(view: View, service: Service) -> DisruptionBudget | None:
     for a dependency, and until the end of the rollback that removes it. A default budget also
     lasts until the end of an update, which may remove it unintentionally, as by scaling down.
     """
-    budgets = [budget for spec in _specs_in_effect(view, service) if (budget := budget_of(spec))]
+    specs = list(_specs_in_effect(view, service))
+    budgets = [budget for spec in specs if (budget := budget_of(spec))]
+    if not budgets and any(spec.task.run.safe_to_stop for spec in specs):
+        return _NO_LIMIT
     return next((budget for budget in budgets if budget.group), budgets[0] if budgets else None)
 
 

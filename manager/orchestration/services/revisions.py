@@ -503,6 +503,7 @@ def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
     Such a change does not resume a paused update.
     """
     run = with_stop_policy(old.task.run, stop_policy(new.task.run))
+    run = replace(run, safe_to_stop=new.task.run.safe_to_stop)
     same = replace(old.task, run=run, restart=new.task.restart)
     return replace(old, task=same, replicas=new.replicas, autoscale=new.autoscale) == new
 

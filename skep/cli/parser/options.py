@@ -218,7 +218,7 @@ def nonempty(text: str) -> str:
 def budget_override(command: Parser, *, has_force: bool = False) -> None:
     """Add --ignore-budget, with the alias --force unless the command already has such a flag."""
     names = "--ignore-budget" if has_force else "--force --ignore-budget"
-    text = "stop tasks even if that exceeds a disruption budget, which can cost the quorum"
+    text = "override disruption budgets and safe-to-stop checks, which can cost the quorum"
     command.add_argument(*names.split(), action="store_true", dest="ignore_budget", help=text)
 
 

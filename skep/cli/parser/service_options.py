@@ -35,6 +35,11 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     ready_start_period: str | None
     ready_start_interval: str | None
     ready_retries: str | None
+    safe_to_stop_cmd: str | None
+    safe_to_stop_http: str | None
+    safe_to_stop_tcp: str | None
+    safe_to_stop_interval: str | None
+    safe_to_stop_timeout: str | None
     hostname: str | None
     init: bool | None
     read_only: bool | None
@@ -109,6 +114,7 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     scratch_volumes: bool | None
     no_healthcheck: bool | None
     no_ready: bool | None
+    no_safe_to_stop: bool | None
     no_autoscale: bool | None
     no_resolve_image: bool
     log_opt: list[str]
@@ -204,6 +210,8 @@ def add_to(command: Parser, *, is_new: bool) -> None:
     command.add_argument("--no-healthcheck", action="store_true", default=None, help=text)
     text = "remove the readiness check; a healthy task is considered ready"
     command.add_argument("--no-ready", action="store_true", default=None, help=text)
+    text = "remove the safe-to-stop check"
+    command.add_argument("--no-safe-to-stop", action="store_true", default=None, help=text)
     text = "disable autoscaling, and keep the current number of tasks"
     command.add_argument("--no-autoscale", action="store_true", default=None, help=text)
     command.switch("--no-resolve-image", "do not query the registry to resolve the image digest")

@@ -17,7 +17,6 @@ from skep.cli.spec.lists import named_values, read
 from skep.domain.base import pairs, replace
 from skep.domain.options import values
 from skep.domain.options.containertypes import NETWORK_MODES
-from skep.domain.options.health import READY_DEFAULTS
 from skep.domain.options.option import Shape, value_at, with_value
 from skep.domain.options.ports import format_port
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
@@ -59,7 +58,8 @@ _NON_SPEC_OPTIONS = frozenset(
 # Subfields that are omitted from errors, because the message already identifies them.
 _IMPLIED_SUBFIELDS = ("name", "network", "published")
 _HEALTH = "task.run.health."
-_READY = "task.run.ready."
+# The checks that a service may lack, by field.
+_OPTIONAL_CHECKS = {"ready": "readiness check", "safe_to_stop": "safe-to-stop check"}
 _SCHEDULE = "schedule."
 
 Edit = Callable[[ServiceSpec], ServiceSpec]
@@ -279,12 +279,13 @@ def _checks_edit(options: ServiceSpecOptions, specified: Sequence[tuple[str, Any
     has_health_flags = any(field.startswith(_HEALTH) for field, _ in specified)
     if has_health_flags and options.no_healthcheck:
         raise Failure("--no-healthcheck conflicts with --health-* options", Exit.USAGE)
-    has_ready_flags = any(field.startswith(_READY) for field, _ in specified)
-    if has_ready_flags and options.no_ready:
-        raise Failure("--no-ready conflicts with --ready-* options", Exit.USAGE)
-    for check in ("health", "ready"):
+    edited = {field.split(".")[2] for field, _ in specified if field.startswith("task.run.")}
+    for check in ("health", *_OPTIONAL_CHECKS):
+        flag = check.replace("_", "-")
+        if check != "health" and check in edited and getattr(options, f"no_{check}"):
+            raise Failure(f"--no-{flag} conflicts with --{flag}-* options", Exit.USAGE)
         if sum(field == f"task.run.{check}.test" for field, _ in specified) > 1:
-            flags = f"--{check}-cmd, --{check}-http and --{check}-tcp"
+            flags = f"--{flag}-cmd, --{flag}-http and --{flag}-tcp"
             raise Failure(f"{flags} are mutually exclusive", Exit.USAGE)
 
     def edit(spec: ServiceSpec) -> ServiceSpec:
@@ -295,10 +296,12 @@ def _checks_edit(options: ServiceSpecOptions, specified: Sequence[tuple[str, Any
             unset = value_at(spec, f"{_HEALTH}unset")
             remaining = (name for name in unset if f"{_HEALTH}{name}" not in dict(specified))
             spec = with_value(spec, f"{_HEALTH}unset", tuple(remaining))
-        if options.no_ready:
-            spec = with_value(spec, "task.run.ready", None)
-        elif has_ready_flags:
-            spec = _with_ready(spec, has_test=f"{_READY}test" in dict(specified))
+        for check in _OPTIONAL_CHECKS:
+            if getattr(options, f"no_{check}"):
+                spec = with_value(spec, f"task.run.{check}", None)
+            elif check in edited:
+                has_test = f"task.run.{check}.test" in dict(specified)
+                spec = _with_check(spec, check, has_test=has_test)
         return spec
 
     return edit
@@ -319,15 +322,16 @@ def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
     )
 
 
-def _with_ready(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
-    """Ensure that the spec has a readiness check for the --ready-* flags to modify."""
-    if spec.task.run.ready is None and not has_test:
+def _with_check(spec: ServiceSpec, check: str, *, has_test: bool) -> ServiceSpec:
+    """Ensure that the spec has one of `_OPTIONAL_CHECKS` for its flags to modify."""
+    field, flag = f"task.run.{check}", check.replace("_", "-")
+    if value_at(spec, field) is None and not has_test:
         raise Failure(
-            "the service has no readiness check to modify; add --ready-cmd, --ready-http or "
-            "--ready-tcp",
+            f"the service has no {_OPTIONAL_CHECKS[check]} to modify; add --{flag}-cmd, "
+            f"--{flag}-http or --{flag}-tcp",
             Exit.USAGE,
         )
-    return with_value(spec, "task.run.ready", spec.task.run.ready or READY_DEFAULTS)
+    return with_value(spec, field, value_at(spec, field) or value_at(DEFAULT_SPEC, field))
 
 
 def _with_schedule(spec: ServiceSpec, cron: str | None) -> ServiceSpec:

@@ -47,7 +47,9 @@ def progress_line(view: ServiceView, stable_s: float = 0.0, tasks: Sequence[Task
     if view.service.job is not None and not view.service.is_removing:
         return printable(jobs.progress_text(view))
     if update is not None and is_changing(view) and view.service.budget_wait:
-        return printable(f"{name} {view.running}/{view.desired}: {view.service.budget_wait}")
+        # The wait is the first problem, which also has the output of a safe-to-stop check.
+        wait = next(iter(state.problems(view)), view.service.budget_wait)
+        return printable(f"{name} {view.running}/{view.desired}: {wait}")
     if is_changing(view) and (release := canary.describe_progress(view.service)):
         return printable(f"{name}: {'; '.join((release, *state.problems(view)))}")
     if update is not None and is_changing(view):

@@ -223,6 +223,8 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
         yield 1, "Health check", _health(run.health, "unhealthy")
     if run.ready is not None:
         yield 1, "Readiness check", _health(run.ready, "not ready")
+    if run.safe_to_stop is not None:
+        yield 1, "Safe-to-stop check", health_test(run.safe_to_stop.test)
     for name, hooks in (
         ("Before start", run.pre_start),
         ("After start", run.post_start),

@@ -1,4 +1,4 @@
-"""Cross-field rules for a service's health, readiness and leader checks."""
+"""Cross-field rules for a service's health, readiness, leader and safe-to-stop checks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ def check_health_checks(spec: ServiceSpec, field: str) -> None:
     run, field = spec.task.run, f"{field}.task.run"
     if run.health is not None and not run.health.test and spec.task.engine == PROCESS:
         raise invalid_field(f"{field}.health.test", "must start with NONE, CMD or CMD-SHELL")
-    for name, check in (("ready", run.ready), ("leader", run.leader)):
+    checks = {"ready": run.ready, "leader": run.leader, "safe_to_stop": run.safe_to_stop}
+    for name, check in checks.items():
         if check is None:
             continue
         if not check.has_test:
@@ -24,4 +25,9 @@ def check_health_checks(spec: ServiceSpec, field: str) -> None:
         raise invalid_field(
             f"{field}.ready",
             "a job runs to completion and cannot have a readiness check; remove it",
+        )
+    if run.safe_to_stop is not None and spec.mode.is_job:
+        raise invalid_field(
+            f"{field}.safe_to_stop",
+            "a job runs to completion and cannot have a safe-to-stop check; remove it",
         )

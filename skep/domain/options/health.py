@@ -1,4 +1,4 @@
-"""The options of health checks and readiness checks."""
+"""The options of health, readiness and safe-to-stop checks."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from skep.errors import Rejected
 # Readiness decides where traffic goes, so it must react much sooner than Docker's 30 s. The timeout
 # leaves room for the slow command-line tools of some databases and brokers.
 READY_DEFAULTS = HealthCheck(interval_ns=2 * SECOND_NS, timeout_ns=5 * SECOND_NS)
+# This check runs rarely, and usually queries a whole cluster.
+SAFE_TO_STOP_DEFAULTS = HealthCheck(interval_ns=2 * SECOND_NS, timeout_ns=30 * SECOND_NS)
 
 
 def _parse_command(line: str) -> tuple[str, str]:
     if not line.strip():
         raise values.BadValue(
-            "command must not be empty; use --no-healthcheck or --no-ready to disable a check"
+            "command must not be empty; use --no-healthcheck, --no-ready or --no-safe-to-stop to "
+            "disable a check"
         )
     return "CMD-SHELL", line
 
@@ -120,6 +123,11 @@ def _check_options(flag: str, noun: str, state: str, extension: str = "") -> tup
 HEALTH = _check_options("health", "health check", "healthy", "x-")
 READY = tuple(
     option._replace(docker="") for option in _check_options("ready", "readiness check", "ready")
+)
+SAFE_TO_STOP = tuple(
+    option._replace(docker="")
+    for option in _check_options("safe-to-stop", "safe-to-stop check", "safe to stop")
+    if option.field in ("test", "interval_ns", "timeout_ns")
 )
 CHECK = tuple(option._replace(flag=None) for option in READY)
 """The options of a check that can be set only in stack files."""

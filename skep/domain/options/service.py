@@ -23,7 +23,13 @@ from skep.domain.options.budgets import BUDGET
 from skep.domain.options.canary import CANARY
 from skep.domain.options.container import CONTAINER
 from skep.domain.options.containertypes import NAME
-from skep.domain.options.health import HEALTH, READY, READY_DEFAULTS
+from skep.domain.options.health import (
+    HEALTH,
+    READY,
+    READY_DEFAULTS,
+    SAFE_TO_STOP,
+    SAFE_TO_STOP_DEFAULTS,
+)
 from skep.domain.options.hooks import HOOKS, STEPS
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS, SECRETS
 from skep.domain.options.members import LEADER_DEFAULTS, MEMBERS
@@ -258,7 +264,14 @@ CONTAINER_ONLY = (
 # A spec with all defaults. Optional structs are present, so that their defaults are included.
 DEFAULT_SPEC = ServiceSpec(
     name="",
-    task=TaskSpec(run=RunSpec(health=HealthCheck(), ready=READY_DEFAULTS, leader=LEADER_DEFAULTS)),
+    task=TaskSpec(
+        run=RunSpec(
+            health=HealthCheck(),
+            ready=READY_DEFAULTS,
+            leader=LEADER_DEFAULTS,
+            safe_to_stop=SAFE_TO_STOP_DEFAULTS,
+        )
+    ),
     schedule=Schedule(cron=""),
     backup=BACKUP_DEFAULTS,
     autoscale=AUTOSCALE_DEFAULTS,
@@ -275,6 +288,7 @@ SERVICE = (
     *within("task.run", "", "TaskTemplate.ContainerSpec.", _RUN),
     *within("task.run.health", "healthcheck.", "TaskTemplate.ContainerSpec.Healthcheck.", HEALTH),
     *within("task.run.ready", "x-ready.", "", READY),
+    *within("task.run.safe_to_stop", "x-safe-to-stop.", "", SAFE_TO_STOP),
     Option("ports", PORTS, "ports", "EndpointSpec.Ports")
     .with_flag(
         "publish",

@@ -93,7 +93,7 @@ _IN_FILES = ("env", "config", "secret")
 # The fields of a RunSpec that may contain templates.
 TEMPLATED = (
     *("command", "args", "env", "mounts", "working_dir"),
-    *("health.test", "ready.test", "leader.test"),
+    *("health.test", "ready.test", "leader.test", "safe_to_stop.test"),
     *("container.hostname", "container.labels", "container.extra_hosts"),
     *("pre_start", "post_start", "pre_stop"),
 )

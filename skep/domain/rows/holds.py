@@ -24,6 +24,10 @@ class ServiceHold(Struct, frozen=True, kw_only=True):
     """If set, the hold belongs to this node, which is ahead of the managers, rather than to an
     operation. The slots' tasks then keep running.
     """
+    is_restore: bool = False
+    """Whether the hold belongs to a restore. A cluster that needs one may be broken, so the stops
+    wait neither for unready members nor for safe-to-stop checks.
+    """
 
     def covers(self, slot: int) -> bool:
         """Return whether the hold applies to a slot."""

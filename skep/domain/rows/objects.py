@@ -47,6 +47,7 @@ from skep.domain.rows.positions import Epoch, UnknownNode
 from skep.domain.rows.problems import Cause, TaskReason
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
+from skep.domain.rows.stop_checks import StopCheckRequest, StopCheckResult
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.domain.spec.rules import Claim
@@ -247,8 +248,8 @@ class Service(Object, frozen=True, kw_only=True):
     the stack's dependency order.
     """
     budget_wait: str = ""
-    """If set, an update, rollback, restart, drain or move is waiting for the disruption budget. The
-    text names the unavailable members.
+    """If set, an update, rollback, restart, drain or move is waiting for the disruption budget or
+    for a safe-to-stop check. The text names the unavailable members or the task.
     """
     holds: tuple[ServiceHold, ...] = ()
     """The operations that keep slots stopped, and the nodes that keep slots as they are."""
@@ -440,6 +441,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """
     listening: Listening = Listening.UNKNOWN
     """For a task without a check, whether it listens. This determines `is_ready`."""
+    stop_check: StopCheckResult | None = None
+    """The last reported result of the safe-to-stop check. See `Task.stop_check_result`."""
 
     @property
     def is_unready(self) -> bool:
@@ -570,6 +573,15 @@ class Task(Object, frozen=True, kw_only=True):
     """
     is_paced: bool = False
     """Whether the task's replacement was deferred after a mass loss; see `awaits_pacing`."""
+    stop_check: StopCheckRequest | None = None
+    """Set while a voluntary stop of the task waits for its safe-to-stop check."""
+
+    @property
+    def stop_check_result(self) -> StopCheckResult | None:
+        """The result for the current request, or None if there is none or the task is stopping."""
+        request, result = self.stop_check, self.status.stop_check
+        is_current = request is not None and result is not None and result.number == request.number
+        return result if is_current and self.is_wanted else None
 
     @property
     def awaits_pacing(self) -> bool:

@@ -361,6 +361,10 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     """
     leader: HealthCheck | None = None
     """A check that succeeds only in the member that leads the service."""
+    safe_to_stop: HealthCheck | None = None
+    """A check that must pass just before each voluntary stop. Only its test, interval and timeout
+    apply, and changing it does not replace tasks.
+    """
 
     @property
     def ready_check(self) -> HealthCheck | None:

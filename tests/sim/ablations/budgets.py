@@ -17,11 +17,13 @@ from skep.manager.orchestration.orchestrator.core import (
     reconcile,
     rollout,
     snapshot,
+    stop_checks,
 )
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.budgets import SCRIPTED
 
 EXCEEDED = ("exceeds the disruption budget",)
+UNSAFE = ("it is not safe to stop",)
 
 
 def _returning(owner: object, name: str, result: Any) -> Callable[[pytest.MonkeyPatch], None]:
@@ -36,7 +38,7 @@ def _reusing_plans(patch: pytest.MonkeyPatch) -> None:
 
 BUDGETS = {
     "every voluntary stop is checked against the budget": Ablation(
-        _returning(reconcile, "enforce_budget", None), SCRIPTED["drains"], range(2), EXCEEDED
+        _returning(reconcile, "enforce_budget", []), SCRIPTED["drains"], range(2), EXCEEDED
     ),
     "stops in the same pass use up the budget": Ablation(
         _returning(disruptions.Ledger, "charge", None), SCRIPTED["parallel"], range(2), EXCEEDED
@@ -45,7 +47,7 @@ BUDGETS = {
         _returning(snapshot, "find_peers", []), SCRIPTED["group"], range(2), EXCEEDED
     ),
     "stops in the same command use up a group's budget": Ablation(
-        _reusing_plans, SCRIPTED["group drains"], range(4), EXCEEDED
+        _reusing_plans, SCRIPTED["group drains"], range(16), EXCEEDED
     ),
     "a new leader does not trust stored availability": Ablation(
         _returning(availability, "is_unconfirmed", False), SCRIPTED["failover"], range(8), EXCEEDED
@@ -71,11 +73,38 @@ BUDGETS = {
         range(4),
         ("failed because it had to wait", "all members are available"),
     ),
-    "an unavailable member may always be replaced": Ablation(
-        lambda patch: patch.setattr(disruptions, "is_available", _is_running),
-        SCRIPTED["no quorum"],
-        range(1),
-        ("all members are available",),
+    "a member that its peers cannot reach is unavailable": Ablation(
+        _returning(availability, "describe_partition", ""),
+        SCRIPTED["isolation"],
+        range(4),
+        EXCEEDED,
+    ),
+    "the budget protects running members that are not ready": Ablation(
+        lambda patch: patch.setattr(disruptions, "is_running_member", availability.is_available),
+        SCRIPTED["unready survivors"],
+        range(2),
+        EXCEEDED,
+    ),
+    "a replacement is down until it has been ready": Ablation(
+        _returning(availability, "is_joining", False), SCRIPTED["all unready"], range(4), EXCEEDED
+    ),
+    "every voluntary stop passes the safe-to-stop check": Ablation(
+        _returning(stop_checks, "find_check", None), SCRIPTED["checked"], range(1), UNSAFE
+    ),
+    "no check counts while a member is stopping": Ablation(
+        _returning(stop_checks, "has_stopping_member", False),
+        SCRIPTED["checked group"],
+        range(4),
+        UNSAFE,
+    ),
+    "the result of a safe-to-stop check expires": Ablation(
+        _returning(stop_checks, "is_expired", False), SCRIPTED["late result"], range(4), UNSAFE
+    ),
+    "an automatic rollback does not wait forever for a check": Ablation(
+        _returning(availability, "has_rollback_waited", False),
+        SCRIPTED["unsafe rollback"],
+        range(2),
+        ("all updates finish",),
     ),
     "an update replaces the leader last": Ablation(
         _returning(rollout, "deferred_leader_slot", None),
@@ -83,7 +112,7 @@ BUDGETS = {
         range(4),
         ("leaders",),
     ),
-    "unavailable members are replaced regardless of parallelism": Ablation(
+    "a forced update replaces unavailable members regardless of parallelism": Ablation(
         _returning(rollout, "find_stranded", []),
         SCRIPTED["no quorum"],
         range(2),

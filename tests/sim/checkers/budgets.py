@@ -26,6 +26,10 @@ DETECTION_S = 3.5
 # A member that has been available for this long is certainly known to be available.
 CONFIRMED_S = 4.0
 TICK_S = 0.1
+# Time from joining the cluster until a member has a copy of the data.
+RECOVERY_S = 3.0
+# The result of a safe-to-stop check is valid for 5 s, and the stop must then be committed.
+SAFE_FOR_S = 6.0
 
 
 @dataclass
@@ -41,6 +45,8 @@ class Member:
     last_available_at: float | None = None
     is_condemned: bool = False
     """Whether managers have decided to stop it."""
+    recovers_at: float = 0.0
+    """The earliest time at which it has a copy of the data."""
 
 
 class MemberModel:
@@ -51,6 +57,11 @@ class MemberModel:
         was_lost_before_request: Whether those machines were lost before the current operation was
             requested. If so, managers get no time to notice.
         deposed: The number of leaders that managers have stopped.
+        needs_all: Whether a member reports that it is ready only while all members are available.
+        has_stop_check: Whether members may be stopped only while all of them have the data.
+        on_safe: Called whenever a member's safe-to-stop check passes.
+        bad_revision: A revision whose second member never joins. From then on, no stop is safe
+            until all members of that revision are gone.
     """
 
     def __init__(self, cluster: SimCluster, slots: int, max_unavailable: int) -> None:
@@ -62,11 +73,16 @@ class MemberModel:
         self.lost: set[str] = set()
         self.was_lost_before_request = False
         self.deposed = 0
+        self.needs_all = self.has_stop_check = False
+        self.on_safe: Callable[[Member], None] = lambda _: None
+        self.bad_revision = 0
+        self._safe_at = -math.inf
         self._needs_quorum = False
         for worker in cluster.workers:
             worker.host.on_start = partial(self._started, worker, worker.host.on_start)
             worker.host.is_ready = self._is_ready
             worker.host.is_leader = self._is_leader
+            worker.host.is_safe = self._check_safe
         applied = partial(self._applied, cluster.checker.applied)
         setattr(cluster.checker, "applied", applied)  # noqa: B010
         self._tick()
@@ -107,10 +123,36 @@ class MemberModel:
     ) -> None:
         check(assignment, files)
         ready_at = self._world.now() + self._rng.uniform(*JOIN_S)
+        if assignment.task.revision == self.bad_revision and self._list_bad():
+            ready_at = math.inf
         self._members[assignment.task.id] = Member(assignment.task, worker, ready_at)
 
     def _is_ready(self, assignment: Assignment) -> bool:
-        return self._has_joined(self._members[assignment.task.id])
+        is_complete = not self.needs_all or len(self.list_available()) >= self._slots
+        return is_complete and self._has_joined(self._members[assignment.task.id])
+
+    def _list_bad(self) -> list[Member]:
+        return [m for m in self._members.values() if m.task.revision == self.bad_revision]
+
+    def _is_safe(self) -> bool:
+        """Return the application's view, in which a member takes part until its process exits."""
+        running = [m for m in self._members.values() if m.task.id in m.worker.host.running()]
+        if len(self._list_bad()) > 1 and any(m.task.revision == self.bad_revision for m in running):
+            return False
+        now = self._world.now()
+        recovered = (m for m in running if max(m.ready_at + RECOVERY_S, m.recovers_at) <= now)
+        return len({member.task.name for member in recovered}) == self._slots
+
+    def _check_safe(self, assignment: Assignment) -> bool:
+        if is_safe := self._is_safe():
+            self._record_safety()
+            self.on_safe(self._members[assignment.task.id])
+        return is_safe
+
+    def _record_safety(self) -> None:
+        stopping = (m for m in self._members.values() if m.is_condemned)
+        if self._is_safe() and not any(m.task.id in m.worker.host.running() for m in stopping):
+            self._safe_at = self._world.now()
 
     def _has_joined(self, member: Member) -> bool:
         return member.ready_at <= self._world.now() and not self._needs_quorum
@@ -172,6 +214,10 @@ class MemberModel:
         is_disruption = self._is_available(member) and self._is_confirmed(member)
         member.is_condemned = True
         self.deposed += member is self.leader
+        if self.has_stop_check and is_disruption and member.task.revision != self.bad_revision:
+            if self._world.now() - self._safe_at > SAFE_FOR_S:
+                self._world.problem(f"violation: it is not safe to stop {member.task.name}")
+            self._safe_at = -math.inf
         remaining = {m.task.name for m in self._members.values() if self._may_seem_available(m)}
         is_covered = member.task.name in remaining
         if (

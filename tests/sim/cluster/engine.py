@@ -68,6 +68,8 @@ READY_CHECK = HealthCheck(
 """A readiness check, whose results come from `EngineHost.is_ready`."""
 LEADER_CHECK = replace(READY_CHECK, test=("CMD", "is-leader"))
 """A leader check, whose results come from `EngineHost.is_leader`."""
+STOP_CHECK = replace(READY_CHECK, test=("CMD", "is-safe"))
+"""A safe-to-stop check, whose results come from `EngineHost.is_safe`."""
 
 
 @dataclass
@@ -126,6 +128,7 @@ class EngineHost:
     behavior: TaskBehavior = field(default_factory=TaskBehavior)
     is_ready: Callable[[Assignment], bool] = lambda _: True
     is_leader: Callable[[Assignment], bool] = lambda _: False
+    is_safe: Callable[[Assignment], bool] = lambda _: True
     listen_delay_s: Callable[[Assignment], float] = lambda _: 0.0
     """Returns how long a new process takes to listen, which is `math.inf` if it never does."""
     execute: Callable[[Assignment], Awaitable[Execution]] | None = None
@@ -554,7 +557,7 @@ class FakeEngine:
         if not health.is_builtin:
             await self._reach_container(task_id, Retryable)
         delay_s = min(host.delay_s(), health.timeout_ns / 1e9)
-        if health.test not in (READY_CHECK.test, LEADER_CHECK.test):
+        if health.test not in (READY_CHECK.test, LEADER_CHECK.test, STOP_CHECK.test):
             await host.call(task_id, delay_s, lambda: None)
             return "sick" if host.is_sick(task_id) else None
         # These checks do not queue behind the task's other calls.
@@ -562,7 +565,8 @@ class FakeEngine:
         task = host.find(task_id)
         if task is None or task.state is not ExistingState.RUNNING:
             return "the task is not running"
-        passes = host.is_ready if health.test == READY_CHECK.test else host.is_leader
+        checks = {READY_CHECK.test: host.is_ready, LEADER_CHECK.test: host.is_leader}
+        passes = checks.get(health.test, host.is_safe)
         return None if passes(task.assignment) else "exit code 1"
 
     async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:

@@ -11,11 +11,13 @@ import contextlib
 import enum
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from skep.client import Cluster
 from skep.client.errors import ClientError
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.control import OverrideScope
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service
 from skep.domain.rows.updates import UpdateState
@@ -32,8 +34,9 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from tests.sim.checkers.budgets import DETECTION_S, Member, MemberModel
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
-from tests.sim.cluster.engine import LEADER_CHECK, READY_CHECK
+from tests.sim.cluster.engine import LEADER_CHECK, READY_CHECK, STOP_CHECK
 from tests.sim.cluster.operator_services import Bad, with_release
+from tests.sim.cluster.overlay import Overlay
 from tests.sim.environment.world import Scenario, World
 from tests.sim.scenarios.returning_nodes import all_converged, inject_fault
 from tests.sim.scenarios.updates import start_cluster
@@ -55,6 +58,11 @@ class Operation(enum.Enum):
     RESTART_TASKS = "restart tasks"
     DRAIN = "drain"
     MOVE = "move"
+    FORCED_UPDATE = "forced update"
+    INCOMPATIBLE_UPDATE = "an update that fails halfway, and makes every stop unsafe"
+
+
+_RANDOM_OPERATIONS = tuple(Operation)[: tuple(Operation).index(Operation.FORCED_UPDATE)]
 
 
 class Fault(enum.Enum):
@@ -67,6 +75,8 @@ class Fault(enum.Enum):
     ELECTION = "the members elect another leader"
     FAILOVER = "the leading manager crashes"
     MISCONFIGURATION = "no member is ready until a majority has been replaced"
+    ISOLATION = "a member's node reaches the managers, but not the other nodes"
+    LATE_RESULT = "the result of a safe-to-stop check is delayed while a member loses its data"
 
 
 _TEMPORARY_FAULTS = (Fault.NODE_LOSS, Fault.LAG, Fault.CRASH, Fault.ELECTION, Fault.FAILOVER)
@@ -82,12 +92,17 @@ class Layout:
     parallelism: int = 1
     has_volumes: bool = True
     has_leader: bool = False
+    needs_all: bool = False
+    has_stop_check: bool = False
 
 
 ONE_SERVICE = Layout(services=1, replicas=3, has_leader=True)
 PARALLEL = Layout(services=1, replicas=3, parallelism=0)
 SERVICE_PER_MEMBER = Layout(services=3, replicas=1)
 MOVABLE = Layout(1, 5, max_unavailable=2, parallelism=0, has_volumes=False, has_leader=True)
+CLUSTER_READINESS = Layout(services=1, replicas=3, parallelism=0, needs_all=True)
+CHECKED = Layout(services=1, replicas=3, has_stop_check=True)
+CHECKED_GROUP = Layout(services=3, replicas=1, max_unavailable=2, has_stop_check=True)
 
 
 @dataclass(frozen=True)
@@ -114,6 +129,11 @@ def scripted(layout: Layout, *rounds: Round) -> Scenario:
         with errors_are_problems(world):
             cluster = SimCluster(world)
             model = MemberModel(cluster, layout.services * layout.replicas, layout.max_unavailable)
+            model.needs_all, model.has_stop_check = layout.needs_all, layout.has_stop_check
+            overlay = Overlay()
+            if any(Fault.ISOLATION in current.faults for current in rounds):
+                for worker in cluster.workers:
+                    worker.overlay = overlay
             operator = _Operator(cluster, await start_cluster(cluster), model, layout)
             await operator.deploy()
             await operator.settle()
@@ -135,14 +155,23 @@ SCRIPTED = {
     "long drain": scripted(ONE_SERVICE, Round((Operation.DRAIN, Operation.UPDATE))),
     "loss during update": scripted(PARALLEL, Round(_UPDATE, (Fault.UNNOTICED_LOSS,), 2.5, 8.0)),
     "failover": scripted(PARALLEL, Round(_UPDATE, (Fault.NODE_LOSS, Fault.FAILOVER), -0.5, 10.0)),
-    "no quorum": scripted(ONE_SERVICE, Round(_UPDATE, (Fault.MISCONFIGURATION,), -5.0, 0.0)),
+    "no quorum": scripted(
+        ONE_SERVICE, Round((Operation.FORCED_UPDATE,), (Fault.MISCONFIGURATION,), -5.0, 0.0)
+    ),
+    "isolation": scripted(ONE_SERVICE, Round((Operation.DRAIN,), (Fault.ISOLATION,), -15.0, 20.0)),
+    "unready survivors": scripted(CLUSTER_READINESS, Round(_UPDATE, _LOSS, -8.0, 14.0)),
+    "all unready": scripted(CLUSTER_READINESS, Round(_UPDATE, fault_s=0.0)),
+    "checked": scripted(CHECKED, Round(_UPDATE, (Fault.FAILOVER,), 3.0, 5.0)),
+    "checked group": scripted(CHECKED_GROUP, Round(_UPDATE, fault_s=0.0)),
+    "late result": scripted(CHECKED, Round(_UPDATE, (Fault.LATE_RESULT,), -1.0, 24.0)),
+    "unsafe rollback": scripted(CHECKED, Round((Operation.INCOMPATIBLE_UPDATE,), fault_s=0.0)),
 }
 """Short scenarios that each need one of the safeguards."""
 
 
 def _draw_round(rng: Random) -> Round:
     return Round(
-        operations=tuple(rng.choices(tuple(Operation), k=rng.choice((1, 1, 2, 3)))),
+        operations=tuple(rng.choices(_RANDOM_OPERATIONS, k=rng.choice((1, 1, 2, 3)))),
         faults=tuple(rng.sample(_TEMPORARY_FAULTS, k=rng.choice((0, 1, 1, 2)))),
         fault_at_s=rng.uniform(-8.0, 12.0),
         fault_s=rng.uniform(*FAULT_S),
@@ -168,6 +197,8 @@ class _Operator:
         self._world.after(
             max(current.fault_at_s, 0.0), lambda: self._inject(current.faults, current.fault_s)
         )
+        if Fault.LATE_RESULT in current.faults:
+            await self._client.update(node_timeout_s=60.0)
         await asyncio.sleep(max(-current.fault_at_s, 0.0))
         for operation in current.operations:
             # A request may be rejected because of an earlier one, or lost in a failover.
@@ -177,7 +208,8 @@ class _Operator:
         for name in sorted(self._drained):
             await self._client.nodes.update(name, availability=Availability.ACTIVE)
         self._drained.clear()
-        is_good_update = set(current.operations) - {Operation.DRAIN} == {Operation.UPDATE}
+        others = set(current.operations) - {Operation.DRAIN}
+        is_good_update = others in ({Operation.UPDATE}, {Operation.FORCED_UPDATE})
         if is_good_update and current.fault_at_s <= 0:
             await self.settle()
             self._check_update(current)
@@ -226,6 +258,7 @@ class _Operator:
             command=("db",),
             ready=READY_CHECK,
             leader=LEADER_CHECK if layout.has_leader else None,
+            safe_to_stop=STOP_CHECK if layout.has_stop_check else None,
             mounts=(volume,) if layout.has_volumes else (),
             stop_grace_ns=2 * SECOND_NS,
             drain_timeout_ns=0,
@@ -256,8 +289,8 @@ class _Operator:
         members = self._model.list_available()
         machines = sorted({member.worker.name for member in members})
         match operation:
-            case Operation.UPDATE:
-                await self.deploy()
+            case Operation.UPDATE | Operation.FORCED_UPDATE | Operation.INCOMPATIBLE_UPDATE:
+                await self._update(operation)
             case Operation.BAD_UPDATE:
                 await self.deploy(self._rng.choice((Bad.CRASH, Bad.IMAGE, Bad.START)))
             case Operation.ROLLBACK:
@@ -275,6 +308,13 @@ class _Operator:
                 excluded = self._rng.sample(machines, k=min(len(machines), 3))
                 self._constraints = tuple(f"node.hostname != {name}" for name in excluded)
                 await self.deploy()
+
+    async def _update(self, operation: Operation) -> None:
+        if operation is Operation.INCOMPATIBLE_UPDATE:
+            self._model.bad_revision = self._release + 1
+        await self.deploy()
+        if operation is Operation.FORCED_UPDATE:
+            await self._client.budgets.override(OverrideScope.STACK, "shop")
 
     async def _drain(self, names: Sequence[str]) -> None:
         """Drain several nodes at the same time."""
@@ -297,6 +337,12 @@ class _Operator:
             case Fault.UNNOTICED_LOSS:
                 self._model.delay_joining(DETECTION_S + 0.1)
                 return self._lose_node(member)
+            case Fault.ISOLATION:
+                return self._isolate(member)
+            case Fault.LATE_RESULT:
+                # The first requests are withdrawn while the update waits for heartbeats.
+                member.recovers_at = self._world.now() + duration_s / 4
+                self._model.on_safe = partial(self._delay_result, duration_s)
             case Fault.LAG:
                 member.ready_at = self._world.now() + duration_s
             case Fault.CRASH:
@@ -308,6 +354,24 @@ class _Operator:
             case Fault.FAILOVER if (leader := self._cluster.leader()) is not None:
                 return inject_fault(self._world, self._world.nodes[leader.config.node_id], "kill")
         return lambda: None
+
+    def _isolate(self, member: Member) -> Callable[[], None]:
+        name, overlay = member.worker.name, member.worker.overlay
+        assert overlay is not None
+        overlay.blocked = {(w.name, name) for w in self._cluster.workers if w.name != name}
+        self._model.lost.add(name)
+
+        def repair() -> None:
+            overlay.blocked.clear()
+            self._model.lost.discard(name)
+
+        return repair
+
+    def _delay_result(self, duration_s: float, checked: Member) -> None:
+        self._model.on_safe = lambda _: None
+        self._world.after(duration_s / 2, inject_fault(self._world, checked.worker.agent, "cut"))
+        peer = next(member for member in self._model.list_available() if member is not checked)
+        peer.recovers_at = self._world.now() + duration_s
 
     def _lose_node(self, member: Member) -> Callable[[], None]:
         heal = inject_fault(self._world, member.worker.agent, "cut")

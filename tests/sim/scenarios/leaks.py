@@ -177,6 +177,7 @@ def _build_bank() -> StackSpec:
         args=(canary("argument"),),
         env=(("PASSWORD", canary("environment")),),
         health=HealthCheck(test=("CMD", canary("check")), interval_ns=5 * SECOND_NS),
+        safe_to_stop=HealthCheck(test=("CMD", canary("check"))),
         pre_stop=(Hook(command=(canary("hook"),), env=(("TOKEN", canary("hook")),)),),
         mounts=mount_volume("bank_data"),
         secrets=(FileReference(name="bank_key"), FileReference(name="bank_offered")),

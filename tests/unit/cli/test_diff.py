@@ -113,6 +113,7 @@ FULL = ServiceSpec(
             pre_start=(replace(HOOK, image="b", is_per_replica=True),),
             post_start=(HOOK,),
             ready=HealthCheck(test=("CMD", "serves")),
+            safe_to_stop=HealthCheck(test=("CMD", "is-safe")),
             leader=HealthCheck(test=("CMD", "leads")),
             pre_stop=(HOOK,),
             container=CONTAINER,
@@ -172,6 +173,10 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 IGNORED_FIELDS = (
     *(".name", "protocol", ".written_defaults"),
     *(f".task.run.{check}.unset" for check in ("health", "ready", "leader")),
+    *(
+        f".task.run.safe_to_stop.{name}"
+        for name in ("retries", "start_interval_ns", "start_period_ns", "unset")
+    ),
 )
 CHANGED = [
     (at, spec) for at, spec in mutations(FULL) if at not in IGNORED_FIELDS and "test" not in at

@@ -177,3 +177,16 @@ def test_tasks_that_have_never_been_ready_are_killed_in_turn(shell: Shell) -> No
         shell.skep(f"service {command} shop_db")
         assert text in " ".join(shell.out.split())
         assert "not ready" not in shell.out
+
+
+def test_flags_change_the_safe_to_stop_check_without_replacing_tasks(shell: Shell) -> None:
+    assert deploy(shell) == 0
+    update = "service update shop_db"
+    assert shell.skep(f"{update} --safe-to-stop-interval 5s") == 2
+    assert shell.skep(f"{update} --no-safe-to-stop --safe-to-stop-tcp 80") == 2
+    assert shell.skep(f"{update} --safe-to-stop-tcp 80") == 0
+    service = shell.cluster.service("shop_db")
+    check = service.spec.task.run.safe_to_stop
+    assert (check and check.test, service.task_revision) == (("TCP", "80"), 1)
+    assert shell.skep(f"{update} --no-safe-to-stop") == 0
+    assert shell.cluster.service("shop_db").spec.task.run.safe_to_stop is None

@@ -80,7 +80,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "RunSpec": {
         B.PARTS: "log mounts container",
         B.MEMORY: "configs secrets",
-        B.CHECKS: "health ready leader",
+        B.CHECKS: "health ready leader safe_to_stop",
         B.PACED: "pre_start post_start pre_stop",
         B.PULL: "image image_digest",
         B.SPEC: "command args env working_dir user stop_signal stop_grace_ns drain_timeout_ns",
@@ -206,7 +206,8 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "TaskAction": {B.SLOTS: "USAGE PROCESSES READ WRITE CONNECT ATTACH"},
     "VolumeAction": {B.SLOTS: "EXPORT IMPORT DELETE MEASURE"},
     "Call": {
-        B.PACED: "PREPARE PRE_START POST_START PRE_STOP PROBE READY_PROBE LEADER_PROBE WATCH_PORTS",
+        B.PACED: "PREPARE PRE_START POST_START PRE_STOP PROBE READY_PROBE LEADER_PROBE "
+        "STOP_PROBE WATCH_PORTS",
         B.TASKS: "START WAIT DRAIN STOP REMOVE",
     },
 }
@@ -279,7 +280,10 @@ SAMPLES: dict[str, tuple[str, Any, Any]] = {
         for kind in ("Config", "Secret")
         for field, name in (("data", "large"), ("is_template", "template"))
     },
-    **{f"RunSpec.{n}": (f"task.run.{n}", None, CHECK) for n in ("health", "ready", "leader")},
+    **{
+        f"RunSpec.{n}": (f"task.run.{n}", None, CHECK)
+        for n in ("health", "ready", "leader", "safe_to_stop")
+    },
     "HealthCheck.interval_ns": ("task.run.health", CHECK, replace(CHECK, interval_ns=SECOND_NS)),
     "AutoscaleSpec.queue": ("autoscale", AutoscaleSpec(), QUEUE),
     "QueueSpec.interval_ns": ("autoscale", QUEUE, with_value(QUEUE, "queue.interval_ns", 1)),

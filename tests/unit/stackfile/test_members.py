@@ -57,6 +57,14 @@ def test_map_sets_leader_check_and_budget() -> None:
     assert budget_of(spec) == DisruptionBudget(max_unavailable=2)
 
 
+def test_safe_to_stop_check_has_no_retries() -> None:
+    spec = load(container("x-safe-to-stop: {http: 9200/green, interval: 5s}")).only
+    check = spec.task.run.safe_to_stop
+    assert check is not None
+    assert (check.is_builtin, check.interval_ns, budget_of(spec)) == (True, 5 * SECOND_NS, None)
+    assert "retries" in str(load_errors(container("x-safe-to-stop: {tcp: 80, retries: 2}")))
+
+
 @pytest.mark.parametrize(("name", "stem"), [("My_db.x", "my-db-x"), ("d" * 58, "d" * 57)])
 def test_hostname_is_a_dns_label(name: str, stem: str) -> None:
     spec = load(service(MEMBERS, name=name, command="image: db")).only

@@ -140,7 +140,7 @@ def test_every_key_is_covered() -> None:
     covered |= {"x-disruption-budget", "x-autoscale"}
     covered |= {"steps", "test_host", "keep_old", "latency"}
     covered |= {"pre_start", "post_start", "pre_stop"}
-    covered |= {"x-members", "x-ready", "x-tcp"}
+    covered |= {"x-members", "x-ready", "x-safe-to-stop", "x-tcp"}
     covered |= {"container_name", "links", "external_links"}
     for section in (keys.SERVICE, keys.DEPLOY, keys.HEALTHCHECK, *keys.SECTIONS.values()):
         assert section.supported <= covered, section.name

@@ -16,7 +16,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.slots import may_serve, slots_of
+from skep.manager.orchestration.orchestrator.core.slots import is_live, slots_of
 from skep.manager.orchestration.services.revisions import ignore_budget
 from skep.manager.workloads.resources.core.find import find
 
@@ -55,7 +55,7 @@ def _override_service(tx: Transaction, service: Service) -> bool:
     """Override the budget for a service's update, and for its pending restarts and moves."""
     tasks = tx.tasks_of_service(service.id)
     # The successors that an update has prepared are covered for as long as the update is active.
-    same_revision = {(task.slot, task.revision) for task in tasks if task.status.is_available}
+    same_revision = {(task.slot, task.revision) for task in tasks if task.status.is_up}
     is_updating = ignore_budget(tx, service)
     pending = (t for t in tasks if not is_updating or (t.slot, t.revision) in same_revision)
     if service.holds:
@@ -88,7 +88,7 @@ def _override_stack(tx: Transaction, stack: Stack, names: tuple[str, ...]) -> bo
 def _override_successors(tx: Transaction, tasks: Iterable[Task]) -> bool:
     """Mark the tasks that are waiting to replace a running task. Return whether there are any."""
     slots = slots_of(tasks, 0).values()
-    successors = [slot.current for slot in slots if any(map(may_serve, slot.predecessors))]
+    successors = [slot.current for slot in slots if any(map(is_live, slot.predecessors))]
     for task in successors:
         if not task.ignores_budget:
             tx.update(replace(task, ignores_budget=True))

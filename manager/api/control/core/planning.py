@@ -23,7 +23,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.availability import is_available
+from skep.manager.orchestration.orchestrator.core.availability import is_running_member
 from skep.manager.orchestration.orchestrator.core.disruptions import find_violation
 from skep.manager.orchestration.orchestrator.core.progress import effective_order
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
@@ -195,8 +195,9 @@ def _predict_budget_wait(tx: Transaction, service: Service) -> str:
     policy = service.spec.update if service.update is None else service.update.policy
     if snapshot.budget() is None or effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
         return ""
-    serving = [task for task in snapshot.tasks if is_available(snapshot, task)]
-    return find_violation(snapshot, sorted(serving, key=lambda task: task.slot)[:1])
+    serving = [task for task in snapshot.tasks if is_running_member(snapshot, task)]
+    first = sorted(serving, key=lambda task: (task.status.is_available, task.slot))[:1]
+    return find_violation(snapshot, first)
 
 
 def _unchanged(tx: Transaction, name: str) -> PlannedService:

@@ -35,9 +35,10 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
-from skep.manager.orchestration.orchestrator.core.slots import may_serve, sort_by_age
+from skep.manager.orchestration.orchestrator.core.slots import is_live, may_serve, sort_by_age
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.budgets import find_budget
 from skep.manager.orchestration.services.canary import abort
 from skep.manager.orchestration.services.canary_status import select_track
 from skep.manager.orchestration.services.oneoffs import runs_of
@@ -227,10 +228,13 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
         candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
     )
     is_job = service is None or service.spec.mode.is_job
-    if may_serve(task) and not is_job and slot_tasks[-1].id != task.id:
+    # An unready member must go through the orchestrator too, which enforces its budget.
+    is_member = service is not None and is_live(task) and find_budget(tx, service) is not None
+    is_graceful = (may_serve(task) or is_member) and not is_job
+    if is_graceful and slot_tasks[-1].id != task.id:
         # The task is already being replaced.
         return slot_tasks[-1]
-    if not may_serve(task) or is_job or len(slot_tasks) > 1:
+    if not is_graceful or len(slot_tasks) > 1:
         # If the slot has several desired tasks, its previous task has not been stopped yet.
         if reason := describe_violation(tx, [task], tx.now_ns):
             raise failed_precondition(f"{reason}; try again once its predecessor has stopped")

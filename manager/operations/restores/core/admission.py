@@ -102,7 +102,7 @@ def start_on(step: Step[Restore], node_id: NodeId, wait: OperationWait | None) -
         if restore.target is not RestoreTarget.EXISTING:
             # Other replicas keep running, but must not start on the files before they are complete.
             held_id = node_id if restore.target is RestoreTarget.LOST else None
-            holds.hold_volume(step.tx, part.volume_id, step.id, node_id=held_id)
+            holds.hold_volume(step.tx, part.volume_id, step.id, node_id=held_id, is_restore=True)
     check_runs(step)
     restrictions.restrict_previous(step, node_id)
     for part in restore.parts:

@@ -58,7 +58,13 @@ def find_hold_blocker(step: Step[Restore]) -> OperationWait | None:
     volume = get_volume(tx, restore.parts[0])
     node_id = get_held_node(volume, restore)
     return holds.find_hold_blocker(
-        tx, volume, tx.now_ns, node_id, with_dependents=True, ignore_budget=restore.ignore_budget
+        tx,
+        volume,
+        tx.now_ns,
+        node_id,
+        with_dependents=True,
+        ignore_budget=restore.ignore_budget,
+        is_restore=True,
     )
 
 
@@ -76,6 +82,7 @@ def hold_users(step: Step[Restore], *, force: bool = False) -> None:
         node_id=get_held_node(volume, step.state),
         with_dependents=True,
         ignore_budget=step.state.ignore_budget,
+        is_restore=True,
         force=force,
     )
 

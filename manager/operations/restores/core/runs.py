@@ -129,7 +129,8 @@ def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestoreP
     run = replace(task.run, stop_signal="")
     if part.is_dump:
         grace_ns = max(original.stop_grace_ns, MIN_STOP_GRACE_NS)
-        run = replace(original, mounts=run.mounts, ready=None, leader=None, stop_grace_ns=grace_ns)
+        run = replace(original, mounts=run.mounts, stop_grace_ns=grace_ns)
+        run = replace(run, ready=None, leader=None, safe_to_stop=None)
     if task.engine == DOCKER:
         run = replace(run, container=replace(run.container, network_mode="none", mac_address=""))
     placement = Placement(constraints=(f"node.id=={restore.node_id}",))

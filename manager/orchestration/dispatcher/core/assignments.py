@@ -7,7 +7,7 @@ non-terminal task that needs them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import Pairs, ServiceId, TaskId, encode, replace
@@ -22,6 +22,7 @@ from skep.domain.messages.session import (
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.objects import AddressLease, Object, Task
 from skep.domain.rows.states import DesiredState
+from skep.domain.rows.stop_checks import StopCheckRequest
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import PROCESS, TaskSpec
@@ -79,6 +80,7 @@ def affects_worker(task: Task, old: Object | None) -> bool:
         or task.volumes != old.volumes
         or task.address_lease is not old.address_lease
         or task.kill_delay_ns != old.kill_delay_ns
+        or task.stop_check != old.stop_check
         # The task may have drained by now.
         or not task.is_wanted
     )
@@ -89,7 +91,7 @@ class SentAssignments:
     """The assignments and files that have been sent in one session.
 
     Only a task's desired state, retained volumes, expected copies, provisional addresses, kill
-    delay and `LiveSettings` can change. Files are immutable.
+    delay, safe-to-stop request and `LiveSettings` can change. Files are immutable.
     """
 
     sequence: int = 0
@@ -102,6 +104,7 @@ class SentAssignments:
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
     _provisional: set[TaskId] = field(default_factory=set)
     _with_kill_delay: set[TaskId] = field(default_factory=set)
+    _stop_checks: dict[TaskId, StopCheckRequest | None] = field(default_factory=dict)
     _task_dependencies: dict[TaskId, TaskDependencies] = field(default_factory=dict)
     _policies: dict[SpecKey, LiveSettings] = field(default_factory=dict)
 
@@ -127,6 +130,7 @@ class SentAssignments:
             or (task.volumes and task.volumes != self._volumes.get(task.id))
             or (task.id in self._provisional and task.address_lease is not AddressLease.PROVISIONAL)
             or (task.kill_delay_ns is not None and task.id not in self._with_kill_delay)
+            or task.stop_check != self._stop_checks.get(task.id)
             or (self.has_new_copies and self._has_new_copies(task, source))
         ]
         self.has_new_copies = False
@@ -141,19 +145,7 @@ class SentAssignments:
                 used = {_spec_key(task) for task in current.values()}
                 self._policies = {key: self._policies[key] for key in self._policies if key in used}
         removed = tuple(task_id for task_id in self.tasks if task_id not in current)
-        for task_id in removed:
-            del self.tasks[task_id]
-            self._task_dependencies.pop(task_id, None)
-            self._volumes.pop(task_id, None)
-            self._copies.pop(task_id, None)
-        self._provisional.difference_update(removed, (task.id for task in changed))
-        self._provisional.update(
-            task.id for task in changed if task.address_lease is AddressLease.PROVISIONAL
-        )
-        self._with_kill_delay.difference_update(removed)
-        self._with_kill_delay.update(task.id for task in changed if task.kill_delay_ns is not None)
-        self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
-        self.tasks.update((task.id, task.desired_state) for task in changed)
+        self._record_tasks(changed, removed)
         assignments = [item for task in changed if (item := source.assignment(task)) is not None]
         self._record_dependencies(assignments)
         files, files_removed, logins = self._dependencies(current, source)
@@ -178,6 +170,25 @@ class SentAssignments:
             has_credentials=not is_unchanged,
         )
         return [*(replace(item, is_partial=True) for item in frames[:-1]), frames[-1]]
+
+    def _record_tasks(self, changed: Sequence[Task], removed: Sequence[TaskId]) -> None:
+        for task_id in removed:
+            del self.tasks[task_id]
+            self._task_dependencies.pop(task_id, None)
+            self._volumes.pop(task_id, None)
+            self._copies.pop(task_id, None)
+            self._stop_checks.pop(task_id, None)
+        self._provisional.difference_update(removed, (task.id for task in changed))
+        self._provisional.update(
+            task.id for task in changed if task.address_lease is AddressLease.PROVISIONAL
+        )
+        self._with_kill_delay.difference_update(removed)
+        self._with_kill_delay.update(task.id for task in changed if task.kill_delay_ns is not None)
+        self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
+        self.tasks.update((task.id, task.desired_state) for task in changed)
+        for task in changed:
+            if task.stop_check is not None or task.id in self._stop_checks:
+                self._stop_checks[task.id] = task.stop_check
 
     def _has_new_copies(self, task: Task, source: Dependencies) -> bool:
         return not task.is_terminal and source.copies(task) != self._copies.get(task.id, ())

@@ -61,7 +61,20 @@ class Dependencies:
         cached = self._cached_assignment(task)
         if cached is not None and task.is_reported:
             return _build_stop_request(task, cached.spec.task.engine)
+        if cached is not None and task.stop_check is not None:
+            cached = self._with_stop_check(cached, task.stop_check.revision)
         return None if cached is None else replace(cached, task=task, copies=self.copies(task))
+
+    def _with_stop_check(self, assignment: Assignment, number: int) -> Assignment:
+        """Return an assignment with the safe-to-stop check and the author of another revision."""
+        revision = self.view.get(Revision, revision_id(assignment.task.service_id, number))
+        spec, check = (
+            assignment.spec,
+            None if revision is None else revision.spec.task.run.safe_to_stop,
+        )
+        task = replace(spec.task, run=replace(spec.task.run, safe_to_stop=check))
+        principal = assignment.principal.limited_by(revision_principal(self.view, revision))
+        return replace(assignment, spec=replace(spec, task=task), principal=principal)
 
     def copies(self, task: Task) -> tuple[ExpectedCopy, ...]:
         """Return the copies that a task may use on its node.

@@ -17,6 +17,7 @@ from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition, order
+from skep.domain.rows.stop_checks import StopCheckResult
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.kills import choose_kill_delay_ns
@@ -71,6 +72,7 @@ def store_reports(
             check_error=report.status.check_error[:TEXT_LIMIT],
             # Without an error, the worker repeats the managers' verdict (see `outages`).
             is_health_unknown=report.status.is_health_unknown and bool(report.status.check_error),
+            stop_check=_bounded_result(report.status.stop_check),
             container_id=container_id,
             start_bound_ns=min(max(report.status.start_bound_ns, 0), START_BOUND_LIMIT_NS),
             cause=_valid_cause(report.status.cause),
@@ -96,6 +98,10 @@ def _with_status(task: Task, status: TaskStatus, now_ns: int) -> Task:
         is_delayed = task.lost_at_ns is not None or status.counter == task.status.counter
         leader_at_ns = 0 if is_delayed else now_ns
     return replace(task, status=status, leader_at_ns=leader_at_ns)
+
+
+def _bounded_result(result: StopCheckResult | None) -> StopCheckResult | None:
+    return None if result is None else replace(result, message=result.message[:TEXT_LIMIT])
 
 
 def _valid_cause(cause: Cause | None) -> Cause | None:

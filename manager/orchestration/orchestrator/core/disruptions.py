@@ -1,30 +1,36 @@
-"""Enforces disruption budgets.
+"""Enforces disruption budgets and safe-to-stop checks.
 
 `reconcile` passes every plan for a running service through `enforce_budget`, which drops the
 decisions that would leave too many slots unavailable. It does not matter why a task is stopped, so
 the budget covers updates, rollbacks, restarts, drains and moves together. A dropped decision is
 made again in a later pass, so an operation continues on its own once the budget allows it.
 
+An available task may stop if few enough slots are unavailable. A task that is running but not ready
+may stop if few enough slots are down. Either must then pass its check (`stop_checks`).
+
 The budget does not apply to a service that is being removed or stopped, to slots that are scaled
-down, to tasks that are unavailable anyway, or to a task whose slot has another available task.
+down, to tasks that are crashing or not running, or to a task whose slot has another such task.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.members import find_leader
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState
+from skep.domain.rows.updates import UpdateState
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core import availability
+from skep.manager.orchestration.orchestrator.core import availability, stop_checks
 from skep.manager.orchestration.orchestrator.core.availability import (
     Member,
+    Outage,
     OutageKind,
     is_available,
+    is_running_member,
     list_members,
 )
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
@@ -46,58 +52,82 @@ class Ledger:
         # The values differ only while the services of a group are being changed one at a time.
         self._limit = min(budget.max_unavailable for budget in budgets)
         self._group = budgets[0].group
-        members = list(list_members(snapshot, since_ns))
+        self.snapshots = (snapshot, *peers)
+        """The services that share the budget."""
+        nodes = availability.list_member_nodes(self.snapshots)
+        members = list(list_members(snapshot, since_ns, nodes))
         self._members = {member.slot: member for member in members}
-        members += (member for peer in peers for member in list_members(peer, since_ns))
+        members += (member for peer in peers for member in list_members(peer, since_ns, nodes))
         self._unavailable = {member.name: member.outage for member in members if member.outage}
+        self._down = {member.name: member.downtime for member in members if member.downtime}
         self._stopped: set[str] = set()
-        self._forced_slots = {
-            task.slot
-            for task in snapshot.tasks
-            if task.ignores_budget and task.is_wanted and task.healthy_at_ns is None
-        }
 
     def allows(self, tasks: Sequence[Task]) -> bool:
         """Return whether some tasks of one slot may be stopped together."""
         member = self._disrupted_member(tasks)
         if member is None or any(map(self._is_overridden, tasks)):
             return True
-        return len(self._unavailable) + (member.name not in self._unavailable) <= self._limit
+        outages, limit = self._select_rule(tasks)
+        if outages is self._down and self._is_restored(tasks[0]):
+            return True
+        return len(outages) + (member.name not in outages) <= limit
+
+    def _select_rule(self, tasks: Sequence[Task]) -> tuple[Mapping[str, Outage], int]:
+        """Return the slots that count against stopping these tasks, and how many are allowed."""
+        if any(task.status.may_be_available for task in tasks):
+            return self._unavailable, self._limit
+        # An unready task is never replaced start-first, so a limit of 0 would keep it forever.
+        return self._down, max(self._limit, 1)
 
     def charge(self, tasks: Sequence[Task]) -> None:
         """Record that some tasks of one slot are being stopped."""
         if (member := self._disrupted_member(tasks)) is not None:
-            self._unavailable[member.name] = availability.STOPPING
+            self._unavailable[member.name] = self._down[member.name] = availability.STOPPING
         self._stopped.update(task.id for task in tasks)
 
     def _disrupted_member(self, tasks: Sequence[Task]) -> Member | None:
-        """Return the slot that stopping these tasks would make unavailable, if any."""
-        stopped = {task.id for task in tasks if is_available(self._snapshot, task)}
-        member = self._members.get(tasks[0].slot) if stopped else None
-        if member is None or member.confirmed - stopped - self._stopped:
+        """Return the slot that stopping these tasks would take down, if any."""
+        snapshot, slot = self._snapshot, tasks[0].slot
+        stopped = {task.id for task in tasks if is_running_member(snapshot, task)}
+        member = self._members.get(slot) if stopped else None
+        if member is None:
             return None
-        return member
+        others = set(member.confirmed)
+        if not any(task.status.may_be_available for task in tasks):
+            others = {t.id for t in snapshot.tasks_in_slot(slot) if is_running_member(snapshot, t)}
+        return None if others - stopped - self._stopped else member
+
+    def is_voluntary(self, task: Task) -> bool:
+        """Return whether a task's stop is subject to its safe-to-stop check."""
+        is_exempt = self._is_overridden(task) or self._is_restored(task)
+        return task.slot in self._members and not is_exempt
+
+    def _is_restored(self, task: Task) -> bool:
+        holds = self._snapshot.service.holds
+        return any(hold.is_restore and hold.covers(task.slot) for hold in holds)
 
     def _is_overridden(self, task: Task) -> bool:
         """Return whether a user has overridden the budget for an operation that stops a task."""
         service = self._snapshot.service
         update, node = service.update, self._snapshot.nodes.get(task.node_id or NodeId(""))
+        slot_tasks = self._snapshot.tasks_in_slot(task.slot)
         is_update = update is not None and update.ignores_budget and update.state.is_active
         return (
             (is_update and task.revision != service.task_revision)
             or (node is not None and node.ignores_budget)
-            or task.slot in self._forced_slots
+            or any(new.ignores_budget and _succeeds(new, task) for new in slot_tasks)
             or any(hold.ignores_budget and hold.covers(task.slot) for hold in service.holds)
         )
 
     def describe(self, task: Task) -> str:
         """Explain why a task may not be stopped, or return "" if only a heartbeat is pending."""
+        outages, limit = self._select_rule([task])
         missing = [
             f"{name} is unavailable ({outage.text})"
-            for name, outage in self._unavailable.items()
+            for name, outage in outages.items()
             if name != task.name and outage.kind is not OutageKind.UNCONFIRMED
         ]
-        if len(missing) < self._limit:
+        if len(missing) < limit:
             return ""
         if len(missing) > NAMED_LIMIT:
             missing[NAMED_LIMIT:] = [f"{len(missing) - NAMED_LIMIT} more are unavailable"]
@@ -111,17 +141,23 @@ class Ledger:
         outages = self._unavailable.values()
         return sum(outage.kind is not OutageKind.UNCONFIRMED for outage in outages) > self._limit
 
-    @property
-    def is_transient(self) -> bool:
-        """Whether the budget will normally allow another stop without an operator."""
-        outages = self._unavailable.values()
-        return sum(outage.kind is OutageKind.LASTING for outage in outages) < self._limit
+    def explain(self, task: Task) -> tuple[str, bool]:
+        """Return `describe`, and whether an operator may have to intervene."""
+        outages, limit = self._select_rule([task])
+        lasting = sum(outage.kind is OutageKind.LASTING for outage in outages.values())
+        # If all members are unready, a replacement may need a quorum to become ready.
+        is_stuck = outages is self._down and availability.JOINING in outages.values()
+        return self.describe(task), lasting >= limit or is_stuck
+
+
+def _succeeds(new: Task, old: Task) -> bool:
+    return new.is_wanted and new.id != old.id and new.created_at_ns >= old.created_at_ns
 
 
 def _requested_at_ns(snapshot: Snapshot) -> int:
     """Return when the latest update, drain, restart or move of a service was requested."""
     update, nodes = snapshot.service.update, snapshot.nodes.values()
-    serving = {task.slot for task in snapshot.tasks if is_available(snapshot, task)}
+    serving = {task.slot for task in snapshot.tasks if is_running_member(snapshot, task)}
     times_ns = [
         0 if update is None else update.started_at_ns,
         *(hold.changed_at_ns for hold in snapshot.service.holds),
@@ -131,37 +167,69 @@ def _requested_at_ns(snapshot: Snapshot) -> int:
     return min(max(times_ns), snapshot.now_ns)
 
 
-def enforce_budget(snapshot: Snapshot, plan: Plan) -> None:
-    """Drop the decisions that would exceed the service's budget, and record what it waits for."""
+def enforce_budget(snapshot: Snapshot, plan: Plan) -> list[Task]:
+    """Drop the decisions that the budget or a check forbids, and record what the service waits for.
+
+    Return a task that each dropped decision would have stopped.
+    """
     stops = _find_stops(snapshot, plan) if plan.decisions and snapshot.budget() else []
     if not stops:
-        return
+        stop_checks.write_requests(snapshot, {}, plan)
+        return []
     plan.depends_on_budget = True
-    ledger, leader = Ledger(snapshot), find_leader(snapshot.tasks)
+    ledger = Ledger(snapshot)
+    is_stopping = _stops_unprotected_task(snapshot, plan)
+    gate = stop_checks.StopGate(snapshot, ledger.snapshots, is_stopping=is_stopping)
     dropped: dict[int, Task] = {}
-    for decision, tasks in sorted(stops, key=lambda stop: leader in stop[1]):
-        if ledger.allows(tasks):
-            ledger.charge(tasks)
+    unchecked: list[Task] = []
+    for decision, tasks in stops:
+        task = tasks[0]
+        revision = stop_checks.find_check(snapshot, task) if ledger.is_voluntary(task) else None
+        if not ledger.allows(tasks):
+            dropped[id(decision)] = task
+        elif revision is not None and not gate.admit(task, revision):
+            dropped[id(decision)] = task
+            unchecked.append(task)
         else:
-            dropped[id(decision)] = tasks[0]
-    if not dropped:
-        return
+            ledger.charge(tasks)
+            gate.record_stop()
     plan.decisions = [decision for decision in plan.decisions if id(decision) not in dropped]
-    _release_spare_nodes(snapshot, dropped.values(), plan)
-    plan.recheck(snapshot.now_ns + RECHECK_NS)
-    message = _wait_message(snapshot, ledger, next(iter(dropped.values())))
-    plan.budget_wait = None if message == snapshot.service.budget_wait else message
+    stop_checks.write_requests(snapshot, gate.requests, plan)
+    if dropped:
+        _release_spare_nodes(snapshot, dropped.values(), plan)
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
+        task = next((t for t in unchecked if t.id in gate.requests), next(iter(dropped.values())))
+        wait = ledger.explain(task) if not ledger.allows([task]) else gate.describe(task)
+        message = _wait_message(snapshot, task, *wait)
+        plan.budget_wait = None if message == snapshot.service.budget_wait else message
+    return list(dropped.values())
 
 
 def _find_stops(snapshot: Snapshot, plan: Plan) -> list[tuple[Decision, list[Task]]]:
-    """Return the decisions that stop available tasks, each with those tasks."""
-    available = {task.id: task for task in snapshot.tasks if is_available(snapshot, task)}
+    """Return the decisions that stop running members, each with those tasks.
+
+    The members that their cluster is least likely to need come first.
+    """
+    running = {task.id: task for task in snapshot.tasks if is_running_member(snapshot, task)}
+    leader = find_leader(snapshot.tasks)
+
+    def rank(task: Task) -> tuple[bool, bool, bool]:
+        return task.status.is_available, task.healthy_at_ns is not None, task is leader
 
     def stopped_by(decision: Decision) -> list[Task]:
         changed = decision.updated.values()
-        return [available[new.id] for new in changed if new.id in available and not new.is_wanted]
+        tasks = (running[new.id] for new in changed if new.id in running and not new.is_wanted)
+        return sorted(tasks, key=rank, reverse=True)
 
-    return [(decision, tasks) for decision in plan.decisions if (tasks := stopped_by(decision))]
+    stops = [(decision, tasks) for decision in plan.decisions if (tasks := stopped_by(decision))]
+    return sorted(stops, key=lambda stop: rank(stop[1][0]))
+
+
+def _stops_unprotected_task(snapshot: Snapshot, plan: Plan) -> bool:
+    """Return whether a plan stops a task that is up although the budget does not protect it."""
+    stopped = {task.id for task in plan.updated.values() if not task.is_wanted}
+    tasks = (task for task in snapshot.tasks if task.id in stopped and task.status.is_up)
+    return any(snapshot.is_alive(t) and not is_running_member(snapshot, t) for t in tasks)
 
 
 def _release_spare_nodes(snapshot: Snapshot, blocked: Iterable[Task], plan: Plan) -> None:
@@ -185,14 +253,16 @@ def _release_spare_nodes(snapshot: Snapshot, blocked: Iterable[Task], plan: Plan
             plan.decide().set_desired(new, DesiredState.REMOVE, "another slot may need its node")
 
 
-def _wait_message(snapshot: Snapshot, ledger: Ledger, task: Task) -> str:
-    reason = ledger.describe(task)
-    if not reason or ledger.is_transient:
+def _wait_message(snapshot: Snapshot, task: Task, reason: str, may_last: bool) -> str:
+    if not reason or not may_last:
         return reason and f"waiting to stop {task.name}: {reason}"
-    command = f"skep service update --ignore-budget {snapshot.service.name}"
+    service, update = snapshot.service, snapshot.service.update
+    command = f"skep service update --ignore-budget {service.name}"
     if snapshot.is_draining(task):
         node = snapshot.nodes[task.node_id or NodeId("")]
         command = f"skep node update --availability drain --force {node.name}"
+    elif service.stack_id and update and update.state is UpdateState.UPDATING:
+        command = f"repeat the deploy with --force, or run {command}"
     return f"waiting to stop {task.name}: {reason}; to stop it anyway: {command}"
 
 
@@ -217,9 +287,12 @@ def find_violation(snapshot: Snapshot, tasks: Iterable[Task]) -> str:
     return ""
 
 
-def describe_violation(view: View, tasks: Iterable[Task], now_ns: int) -> str:
+def describe_violation(
+    view: View, tasks: Iterable[Task], now_ns: int, *, include_unready: bool = True
+) -> str:
     """Return how stopping these tasks now would exceed a budget, or "" if it would not."""
-    tasks = [task for task in tasks if task.is_wanted and task.status.is_available]
+    tasks = [task for task in tasks if task.is_wanted and task.status.is_up]
+    tasks = [task for task in tasks if include_unready or task.status.may_be_available]
     after = Transaction(view, now_ns)
     for service_id in dict.fromkeys(task.service_id for task in tasks):
         service = view.get(Service, service_id)

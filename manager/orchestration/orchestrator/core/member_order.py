@@ -46,21 +46,20 @@ def _goes_first(peer: Snapshot) -> bool:
 
 
 def find_stranded(snapshot: Snapshot, status: UpdateStatus, outdated: Sequence[Slot]) -> list[Slot]:
-    """Return the members that are replaced immediately, regardless of the policy's parallelism.
+    """Return the members that are replaced regardless of the policy's parallelism.
 
     These members were never available, or were unavailable before the update started. If readiness
-    requires a quorum, a fix that reached them one at a time would never become ready.
+    requires a quorum, a fix that reached them one at a time would never become ready. The budget
+    still limits the stops of members that are running, unless it is overridden.
     """
     if not outdated or snapshot.budget() is None:
         return []
-    return [
-        slot
-        for slot in outdated
-        if not slot.is_serving
-        and (
-            slot.current.healthy_at_ns is None or slot.current.updated_at_ns <= status.started_at_ns
-        )
-    ]
+
+    def is_stranded(task: Task) -> bool:
+        since_ns = task.ready_changed_at_ns if task.status.is_unready else task.updated_at_ns
+        return task.healthy_at_ns is None or since_ns <= status.started_at_ns
+
+    return [slot for slot in outdated if not slot.is_serving and is_stranded(slot.current)]
 
 
 def find_unreachable(snapshot: Snapshot, outdated: Sequence[Slot]) -> frozenset[int]:
@@ -72,7 +71,7 @@ def find_unreachable(snapshot: Snapshot, outdated: Sequence[Slot]) -> frozenset[
 
     def may_be_serving(task: Task) -> bool:
         is_lost = task.node_id in snapshot.nodes and snapshot.loss_reason(task) is not None
-        if not (is_lost and task.is_wanted and task.status.may_be_available):
+        if not (is_lost and task.is_wanted and task.status.is_up and task.status.is_healthy):
             return False
         return snapshot.forbids_overlap(task) and snapshot.is_pinned(task)
 

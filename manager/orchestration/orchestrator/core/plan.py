@@ -10,6 +10,7 @@ from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
+from skep.domain.rows.stop_checks import StopCheckRequest
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.tasktext import Text
@@ -62,6 +63,12 @@ class Decision:
         """Mark a task as lost. It remains desired, since it may still be running."""
         self.updated[task.id] = replace(task, lost_at_ns=now_ns, is_paced=is_paced)
         self.notes.append(f"task={task.id} slot={task.name} to=lost why={reason}")
+
+    def set_stop_check(self, task: Task, request: StopCheckRequest | None) -> None:
+        """Request a task's safe-to-stop check, or withdraw the request."""
+        self.updated[task.id] = replace(task, stop_check=request)
+        state = "unchecked" if request is None else "checking"
+        self.notes.append(f"task={task.id} slot={task.name} to={state} why=safe-to-stop check")
 
     def mark_steady(self, task: Task) -> None:
         """Record that a task has been healthy for long enough to end a restart loop."""

@@ -358,13 +358,15 @@ def _healthy_update(
 ) -> SlotUpdate:
     """Return the state of a slot that has been healthy since `since_ns`.
 
-    The slot is busy for `delay_ns` and monitored for `monitor_ns`.
+    The slot is monitored for `monitor_ns`. It is busy for `delay_ns`, and while its old task waits
+    for a safe-to-stop check.
     """
     free_at_ns, stable_at_ns = since_ns + delay_ns, since_ns + monitor_ns
     return SlotUpdate(
         slot,
         Phase.DONE,
-        is_busy=snapshot.now_ns < free_at_ns,
+        is_busy=snapshot.now_ns < free_at_ns
+        or any(map(snapshot.find_check_revision, slot.predecessors)),
         is_monitored=snapshot.now_ns < stable_at_ns,
         recheck_at_ns=min(
             (at for at in (free_at_ns, stable_at_ns) if at > snapshot.now_ns), default=None

@@ -6,7 +6,8 @@ changes. Each pass:
 1. Removes surplus slots and creates missing slots (`desired_slots`).
 2. Takes the next step of an update or rollback (`rollout`).
 3. Restarts, moves or replaces tasks in all other slots.
-4. Defers the stops that would exceed the disruption budget (`disruptions`).
+4. Defers the stops that would exceed the disruption budget, or that have yet to pass their
+   safe-to-stop check (`disruptions`).
 
 During a canary or blue-green release, these steps run once for each revision (`canary`).
 
@@ -160,8 +161,9 @@ def _reconcile_track(track: Track, plan: Plan) -> Plan:
     for slot in unconverged:
         if slot.number not in step.handled:
             moving += _reconcile_slot(snapshot, slot, plan, moving)
-    enforce_budget(snapshot, plan)
-    if step.completed is not None and not plan.decisions:
+    blocked = enforce_budget(snapshot, plan)
+    is_outdated = any(task.revision != snapshot.service.task_revision for task in blocked)
+    if step.completed is not None and not plan.decisions and not is_outdated:
         # Don't complete the update while decisions remain. They may not all fit into this pass, and
         # a slot left over from them would get a task of the old revision.
         plan.update = step.completed

@@ -51,6 +51,7 @@ from skep.manager.orchestration.orchestrator.core.restart import OTHER_SERVICE_R
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_given_up,
+    is_live,
     may_serve,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
@@ -303,6 +304,8 @@ def _next_slots(
     for slot in outdated:
         is_unfit = _unfit_reason(snapshot, slot) is not None
         (leaving if is_unfit else serving if slot.is_serving else down).append(slot)
+    # The budget may keep an unready task until the slots that have no running task are restored.
+    down.sort(key=lambda slot: is_live(slot.current))
     if effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
         return [*down, *serving, *leaving][: None if budget is None else max(budget - preparing, 0)]
     ahead = serving[: max(policy.parallelism - preparing, 0)] if policy.parallelism else serving

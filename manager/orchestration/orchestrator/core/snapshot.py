@@ -37,6 +37,7 @@ from skep.manager.orchestration.scheduler.core.requirements import (
 from skep.manager.orchestration.services.budgets import find_budget, find_peers
 from skep.manager.orchestration.services.handovers import awaits_predecessor
 from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.services.stop_checks import find_check_revision
 from skep.manager.orchestration.services.stopped import find_blocker
 from skep.manager.orchestration.volumes.divergence import why_must_keep
 from skep.manager.orchestration.volumes.writers import previous_writers
@@ -101,6 +102,8 @@ class Snapshot:
     """Returns the disruption budget that applies to the service."""
     budget_peers: Callable[[], Sequence[Snapshot]] = tuple
     """Returns snapshots of the other services that share the budget."""
+    find_check_revision: Callable[[Task], Revision | None] = lambda _: None
+    """Returns the revision with the safe-to-stop check that applies to a task."""
     silent_ns: SilentNs = never_silent
     provisional: Sequence[Task] = ()
     """The tasks that are about to replace others. They are not included in `tasks`."""
@@ -409,6 +412,10 @@ class Snapshot:
         placed = (task for task in self.tasks if task.node_id is not None and task.is_wanted)
         return frozenset(task.revision for task in placed)
 
+    def tasks_in_slot(self, slot: int) -> Sequence[Task]:
+        """Return all tasks of a slot."""
+        return self._by_slot.get(slot, ())
+
     @functools.cached_property
     def _by_slot(self) -> Mapping[int, Sequence[Task]]:
         by_slot: dict[int, list[Task]] = {}
@@ -521,6 +528,7 @@ def read_snapshot(
             read_snapshot(view, peer, now_ns, new_id, silent_ns)
             for peer in find_peers(view, service)
         ],
+        find_check_revision=lambda task: find_check_revision(view, service, task),
         silent_ns=silent_ns,
         provisional=list_provisional(view, service.id),
     )

@@ -109,7 +109,7 @@ class Meter:
     def measure_checks(self, service: Service, tasks: int) -> float:
         """Return how many checks and queue reads a service runs per second."""
         run, policy = service.spec.task.run, service.spec.autoscale
-        checks = (check for check in (run.health, run.ready, run.leader) if check is not None)
+        checks = filter(None, (run.health, run.ready, run.leader, run.safe_to_stop))
         rate = tasks * sum(
             SECOND_NS / max(check.interval_ns, 1) for check in checks if check.test[:1] != ("NONE",)
         )

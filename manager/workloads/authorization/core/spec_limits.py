@@ -58,6 +58,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.run.health.unset": _NOT_READ,
     "task.run.ready.*": _NOT_READ,
     "task.run.leader.*": _NOT_READ,
+    "task.run.safe_to_stop.*": _NOT_READ,
     "task.run.container.device_requests.*": _NOT_READ,
     **{f"task.run.{name}.*": _NOT_READ for name in ("pre_start", "post_start", "pre_stop")},
     "task.run.mounts.labels": _NOT_READ,
@@ -177,7 +178,7 @@ SERVICE_LIMITS = (
             SECOND_NS // MIN_CHECK_INTERVAL_NS,
             partial(_measure_frequency, name),
         )
-        for name in ("health", "ready", "leader")
+        for name in ("health", "ready", "leader", "safe_to_stop")
     ),
     Limit(
         "task.run.mounts",

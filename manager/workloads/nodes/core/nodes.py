@@ -162,7 +162,8 @@ def check_budgets(view: View, node: Node, now_ns: int, *, force: bool) -> None:
 
     This must precede the other checks that suggest --force, so that users know what it risks.
     """
-    if not force and (reason := describe_violation(view, view.tasks_of_node(node.id), now_ns)):
+    tasks = view.tasks_of_node(node.id)
+    if not force and (reason := describe_violation(view, tasks, now_ns, include_unready=False)):
         loss = find_volume_blocker(view, node)
         raise failed_precondition(
             f"cannot remove node {node.name!r}: {reason}; drain it first (skep node update "

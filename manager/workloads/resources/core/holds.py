@@ -43,6 +43,7 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
     node_id: NodeId | None = None,
     with_dependents: bool = False,
     ignore_budget: bool = False,
+    is_restore: bool = False,
 ) -> OperationWait | None:
     """Return what `hold_volume` has to wait for, or None if it would succeed now."""
     if reason := diverged_reason(view, volume, node_id):
@@ -76,7 +77,8 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
         stopped += tasks
     if reason := next(filter(None, (why_must_keep(view, task) for task in stopped)), ""):
         return OperationWait(reason=WaitReason.STORAGE, detail=reason)
-    violation = "" if ignore_budget else describe_violation(view, stopped, now_ns)
+    stopped = [] if ignore_budget else stopped
+    violation = describe_violation(view, stopped, now_ns, include_unready=not is_restore)
     return OperationWait(reason=WaitReason.BUDGET, detail=violation) if violation else None
 
 
@@ -88,6 +90,7 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     node_id: NodeId | None = None,
     with_dependents: bool = False,
     ignore_budget: bool = False,
+    is_restore: bool = False,
     force: bool = False,
 ) -> None:
     """Stop the tasks that mount a locked volume, and keep new tasks off it.
@@ -95,7 +98,7 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     With `node_id`, only the copy on that node is affected. `with_dependents` also stops the
     services that depend on the volume's users, directly or indirectly. `force` ignores budgets
     and updates, and leaves running jobs to finish. Otherwise, the jobs of previews are stopped.
-    The budgets and updates of previews are always ignored.
+    The budgets and updates of previews are always ignored. For `is_restore`, see `ServiceHold`.
 
     Raises:
         CallError: The operation does not have the lock, a job or one-off run is using the volume,
@@ -109,7 +112,9 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     nodes = () if is_whole or node_id is None else tuple(sorted({*lock.held_nodes, node_id}))
     held = replace(lock, is_held=True, held_nodes=nodes, released_services=())
     if held != lock:
-        blocker = find_hold_blocker(tx, volume, tx.now_ns, node_id, with_dependents, ignore_budget)
+        blocker = find_hold_blocker(
+            tx, volume, tx.now_ns, node_id, with_dependents, ignore_budget, is_restore
+        )
         if blocker and not force:
             raise failed_precondition(blocker.detail)
         tx.update(replace(volume, lock=held))
@@ -121,6 +126,7 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
         # A service that stops alone must not wait for a dependency that was already down.
         is_ordered=len({*selected, *(row.id for row in held_services(tx, operation_id))}) > 1,
         ignores_budget=ignore_budget or force,
+        is_restore=is_restore,
     )
     for service_id, slots in selected.items():
         ignores_budget = hold.ignores_budget or is_in_preview(tx, service_id, volume)

@@ -20,6 +20,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.tasktext import Text
+from skep.explain.checks import describe_budget_wait
 from skep.explain.mass_loss import PACED
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.allocator.core.networks import vip_networks
@@ -127,8 +128,8 @@ def service_view(view: View, service: Service) -> ServiceView:
     missing_vips, update = _networks_without_vip(view, service), service.update
     outages = outage_problems(snapshot, tasks, SLOTS_LIMIT)
     errors = (
+        *((Problem(text=describe_budget_wait(service, tasks)),) if service.budget_wait else ()),
         *outages,
-        *((Problem(text=service.budget_wait),) if service.budget_wait else ()),
         *(
             (Problem(cause=Cause(code=ProblemCode.HELD), text=service.hold_reason()),)
             if service.holds and count

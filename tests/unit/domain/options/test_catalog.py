@@ -37,6 +37,10 @@ INTERNAL_FIELDS = {
     *("written_defaults", "fencing"),
     "task.run.ready.unset",
     "task.run.leader.unset",
+    *(
+        f"task.run.safe_to_stop.{name}"
+        for name in ("retries", "start_interval_ns", "start_period_ns", "unset")
+    ),
 }
 
 

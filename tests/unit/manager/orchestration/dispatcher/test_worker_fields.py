@@ -127,8 +127,9 @@ FIELDS: dict[str, dict[Rule, str]] = {
         BOUNDED: "message error written_file container_id check_error",
         SCALAR: "since_ns reason exit_code pid is_healthy has_image_check memory_kills "
         "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness listening",
-        NESTED: "cause",
+        NESTED: "cause stop_check",
     },
+    "StopCheckResult": {MATCHED: "number", SCALAR: "is_safe elapsed_ns", BOUNDED: "message"},
     "Cause": {VALIDATED: "code details", DERIVED: "data_node_ids is_data_lost"},
     "ImageResponse": {
         MATCHED: "request_id",
