@@ -150,7 +150,8 @@ SCRIPTED = {
     "group": scripted(SERVICE_PER_MEMBER, Round(_UPDATE, fault_s=0.0)),
     "drains": scripted(ONE_SERVICE, Round((Operation.DRAIN,), fault_s=8.0)),
     "lag": scripted(ONE_SERVICE, Round((Operation.DRAIN,), (Fault.LAG,), -5.0, 12.0)),
-    "group drains": scripted(SERVICE_PER_MEMBER, Round((Operation.DRAIN,), fault_s=5.0)),
+    # Two services rarely decide in the same command, so this takes several rounds.
+    "group drains": scripted(SERVICE_PER_MEMBER, *6 * [Round((Operation.DRAIN,), fault_s=5.0)]),
     "recent loss": scripted(PARALLEL, Round(_UPDATE, _LOSS, -0.1, 8.0)),
     "long drain": scripted(ONE_SERVICE, Round((Operation.DRAIN, Operation.UPDATE))),
     "loss during update": scripted(PARALLEL, Round(_UPDATE, (Fault.UNNOTICED_LOSS,), 2.5, 8.0)),
