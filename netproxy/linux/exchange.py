@@ -24,6 +24,8 @@ from skep.domain.messages.preflight import (
     ProbeArrival,
     ProbeExchange,
 )
+from skep.runtime import packetinfo
+from skep.runtime.routes import is_local_address
 
 PERIOD_S = 0.25
 # Limits the traffic that joining machines can make this node send.
@@ -100,6 +102,7 @@ class Prober:
                 continue  # IPv6 is disabled.
             self._resources.enter_context(raw)
             _attach_filter(raw, self._digest)
+            packetinfo.enable(raw)
             self._watch(raw, self._read_datagrams)
         listeners = {
             (self._listen_host(check), check.local_port)
@@ -117,6 +120,9 @@ class Prober:
     def _listen_host(self, check: PortCheck) -> str:
         is_manager_port = check.purpose in (PortPurpose.CONTROL, PortPurpose.RAFT)
         host = self._exchange.listen_address if is_manager_port else self._exchange.address
+        # A manager listens on every advertised address that its machine has.
+        if is_manager_port and host not in ("0.0.0.0", "::") and is_local_address(check.host):
+            return check.host
         if _family(host) == _family(check.host):
             return host
         # A manager with public addresses in both families also listens in the second one.
@@ -125,15 +131,15 @@ class Prober:
     def _read_datagrams(self, raw: socket.socket) -> None:
         for _ in range(READ_BATCH_SIZE):
             try:
-                packet, (source, *_) = raw.recvfrom(1 << 16)
+                packet, dialed, (source, *_) = packetinfo.receive(raw, 1 << 16)
             except OSError:
                 return
             if raw.family == socket.AF_INET:
                 packet = packet[(packet[0] & 15) * 4 :]
             if len(packet) >= _UDP.size + _PROBE.size:
-                self._on_datagram(packet, source)
+                self._on_datagram(packet, source, dialed)
 
-    def _on_datagram(self, datagram: bytes, source: str) -> None:
+    def _on_datagram(self, datagram: bytes, source: str, dialed: packetinfo.Source) -> None:
         source_port, port, _, _ = _UDP.unpack_from(datagram)
         digest, number, is_reply = _PROBE.unpack_from(datagram, _UDP.size)
         check = self._incoming.get(number)
@@ -150,7 +156,7 @@ class Prober:
                 )
             if check.needs_reply and not is_full_size and self._replies < REPLIES_LIMIT:
                 self._replies += 1
-                _send_from(port, (source, source_port), _PROBE.pack(digest, number, True))
+                _send_from(dialed, port, (source, source_port), _PROBE.pack(digest, number, True))
 
     def _accept(self, server: socket.socket) -> None:
         with contextlib.suppress(OSError):
@@ -239,7 +245,9 @@ def _attach_filter(raw: socket.socket, digest: bytes) -> None:
     raw.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
 
 
-def _send_from(port: int, destination: tuple[str, int], payload: bytes) -> None:
+def _send_from(
+    source: packetinfo.Source, port: int, destination: tuple[str, int], payload: bytes
+) -> None:
     """Send a datagram from a port that belongs to another socket, ignoring errors."""
     family = _family(destination[0])
     header = _UDP.pack(port, destination[1], _UDP.size + len(payload), 0)
@@ -251,4 +259,4 @@ def _send_from(port: int, destination: tuple[str, int], payload: bytes) -> None:
         if family == socket.AF_INET6:
             # The checksum is optional only in IPv4. The value is its offset.
             raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, 6)
-        raw.sendto(header + payload, (destination[0], 0))
+        raw.sendmsg((header, payload), source, 0, (destination[0], 0))

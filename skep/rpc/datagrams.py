@@ -6,9 +6,11 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from skep.domain.address import parse_address
+from skep.runtime import packetinfo
 from skep.runtime.env import DatagramSocket, SendReply
 
 # While datagrams keep arriving, the socket is polled at this interval rather than read once per
@@ -52,6 +54,8 @@ class _ListeningSocket:
         try:
             self._socket.setblocking(False)
             self._socket.bind((host, port))
+            if host in ("0.0.0.0", "::"):
+                packetinfo.enable(self._socket)
         except OSError:
             self._socket.close()
             raise
@@ -75,7 +79,7 @@ class _ListeningSocket:
         """Drain the socket and schedule the next poll, or wait for readability if it was empty."""
         for count in range(READ_BATCH_SIZE):
             try:
-                data, sender = self._socket.recvfrom(SIZE_LIMIT_BYTES)
+                data, source, sender = packetinfo.receive(self._socket, SIZE_LIMIT_BYTES)
             except BlockingIOError:
                 if count == 0:
                     self._timer = None
@@ -84,12 +88,12 @@ class _ListeningSocket:
                 break
             except OSError:
                 continue  # An earlier reply was refused.
-            self._receive(data, lambda reply, to=sender: self._reply(reply, to))  # type: ignore[misc]
+            self._receive(data, partial(self._reply, source, sender))
         self._timer = self._loop.call_later(READ_INTERVAL_S, self._read)
 
-    def _reply(self, data: bytes, address: tuple[str, int]) -> None:
+    def _reply(self, source: packetinfo.Source, address: tuple[str, int], data: bytes) -> None:
         with contextlib.suppress(OSError):
-            self._socket.sendto(data, address)
+            self._socket.sendmsg((data,), source, 0, address)
 
 
 class _ConnectedSocket:

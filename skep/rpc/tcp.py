@@ -290,8 +290,13 @@ class TcpTransport:
         tls_options: dict[str, Any] = {}
         if contexts is not None:
             tls_options = {"ssl": contexts.server(), "ssl_handshake_timeout": HANDSHAKE_DEADLINE_S}
+        where: dict[str, Any] = {"host": host, "port": port}
+        if host == "::":
+            # Like all other listeners, accept IPv4 too, which asyncio would turn off.
+            sock = socket.create_server((host, port), family=socket.AF_INET6, dualstack_ipv6=True)
+            where = {"sock": sock}
         listener.server = await asyncio.start_server(
-            listener.accept, host, port, limit=limit, **tls_options
+            listener.accept, limit=limit, **where, **tls_options
         )
         host, port = listener.server.sockets[0].getsockname()[:2]
         listener.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
