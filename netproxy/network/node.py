@@ -50,6 +50,7 @@ from skep.netproxy.network.core.attachments import (
 )
 from skep.netproxy.network.core.names import ZoneBuilder, lookup
 from skep.netproxy.network.core.own_names import OwnZones
+from skep.netproxy.network.core.renumbering import iter_renumbered, with_current_address
 from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.explain import NameDiagnoser
 from skep.netproxy.network.holding import LazyHolder
@@ -151,6 +152,7 @@ class NodeNetwork:
             self._networks_changed = asyncio.Event()
             self.dead_nodes.set_snapshot(snapshot)
             snapshot = replace(snapshot, avoided=self.paths.avoided)
+            self._renumber(snapshot)
             self._update(snapshot)
             # In the relay data plane, a new process has no existing state that tasks depend on.
             is_early = not self._dns.are_shared and self._env.now() < self._forgotten.waits_until
@@ -160,6 +162,8 @@ class NodeNetwork:
                 raise Retryable("waiting for the worker to reattach the running tasks")
             self._has_snapshot = True
             problems = await self._reattach()
+            with contextlib.suppress(Retryable):  # The next process can renumber the tasks again.
+                await self._save()
             self._snapshot = await self.holder.divert(self._snapshot)
             snapshot = replace(snapshot, services=self._snapshot.services)
             problems += self.holder.errors
@@ -210,6 +214,14 @@ class NodeNetwork:
     def route(self, files: RouterFiles) -> None:
         self.on_router_files(files)
 
+    def _renumber(self, snapshot: ClusterSnapshot) -> None:
+        """Record the new addresses of tasks whose network has moved, for `_reattach` to apply."""
+        for request in tuple(iter_renumbered(self.attached.by_task.values(), snapshot)):
+            networks = self.attached.by_task[request.task_id].networks
+            self.attached.add(request, [snapshot.networks.get(n.network_id, n) for n in networks])
+            self._results.pop(request.task_id, None)
+            self._is_saved = False
+
     def _update(self, snapshot: ClusterSnapshot) -> None:
         """Store the snapshot, merged with the local state of attached tasks."""
         self._snapshot = replace(
@@ -233,6 +245,9 @@ class NodeNetwork:
             if (missing := self._missing_network(request)) is not None:
                 reason = f"network {missing} is not known on this node yet"
                 raise CallError(Code.UNAVAILABLE, reason)
+            request = with_current_address(
+                request, self.attached.by_task.get(request.task_id), self._snapshot
+            )
             if request.names:
                 # This may be the stack's first task on this node.
                 stacks = self.attached.stacks() | stacks_of(request)

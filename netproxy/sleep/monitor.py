@@ -125,6 +125,9 @@ class SleepMonitor:
         touched = sorted(changed(before.services, snapshot.services))
         for service_id in touched:
             self._update(service_id, snapshot.services.get(service_id))
+        if before.networks != snapshot.networks:
+            # The holder has an address on the ingress network, which may have moved.
+            touched = list(self._sleepers)
         for service_id, sleeper in tuple(self._sleepers.items()):
             if sleeper.retire_at <= self._env.now() and not sleeper.gate.held:
                 self._sockets.release(self._sleepers.pop(service_id).gate)

@@ -92,6 +92,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "name": WORD,
         "address": WORD,
         "advertised_address": WORD,
+        "routes": Budget(length=2 * KIB),
         "token": WORD,
     },
     "ExchangeResult": {"arrivals": Budget(items=CHECKS_LIMIT), "taken_ports": Budget(items=8)},

@@ -230,7 +230,12 @@ class Cluster:
         return Recovery(self._caller)
 
     async def update(
-        self, *, processes: ProcessPolicy | None = None, node_timeout_s: float | None = None
+        self,
+        *,
+        processes: ProcessPolicy | None = None,
+        node_timeout_s: float | None = None,
+        ingress_subnet: str | None = None,
+        mesh_mtu: int | None = None,
     ) -> ClusterRow:
         """Update the cluster's settings. Omitted settings are unchanged.
 
@@ -238,18 +243,24 @@ class Cluster:
             processes: Who may run processes directly on nodes, without a container.
             node_timeout_s: How long a node may be silent before it is marked down and its tasks
                 are replaced, from 6 to 600 seconds.
+            ingress_subnet: A new subnet for the ingress network, or "auto" for one that no node
+                uses. This closes the connections to published ports. Tasks keep running.
+            mesh_mtu: The MTU of a mesh's tunnel, in bytes.
 
         Returns:
-            The updated cluster object.
+            The updated cluster object. Nodes apply network settings in the background.
 
         Raises:
-            InvalidArgument: `node_timeout_s` is out of range.
+            InvalidArgument: A value is malformed or out of range.
+            FailedPrecondition: The subnet or the MTU would not work on one of the nodes.
             PermissionDenied: The caller is not an admin.
         """
         request = UpdateClusterRequest(
             request_id=self._caller.ids.new_id(),
             processes=processes,
             node_timeout_ns=None if node_timeout_s is None else int(node_timeout_s * SECOND_NS),
+            ingress_subnet=ingress_subnet,
+            mesh_mtu=mesh_mtu,
         )
         return await self._caller.call("UpdateCluster", request, ClusterRow)
 

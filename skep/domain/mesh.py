@@ -21,6 +21,9 @@ MIN_MTU, MAX_MTU = 1024, 8912
 MTU_STEP = 16
 OVERHEAD_IPV4, OVERHEAD_IPV6 = 60, 80
 """The bytes that WireGuard adds to each packet, by the address family of its endpoints."""
+MIN_PATH_MTU = 1280
+"""The minimum MTU of IPv6, which nearly every path on the internet therefore carries."""
+SAFE_MTU = MIN_PATH_MTU - OVERHEAD_IPV6
 
 _SITE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
@@ -61,6 +64,12 @@ def check_mtu(mtu: int) -> None:
             f"invalid mesh MTU {mtu}: must be a multiple of {MTU_STEP} from {MIN_MTU} to "
             f"{MAX_MTU}, such as {DEFAULT_MTU}"
         )
+
+
+def find_max_mtu(interface_mtu: int, address: str) -> int:
+    """Return the largest tunnel MTU that fits the interface with this MTU and address."""
+    overhead = OVERHEAD_IPV6 if ":" in address else OVERHEAD_IPV4
+    return (interface_mtu - overhead) // MTU_STEP * MTU_STEP
 
 
 def parse_public_address(text: str) -> str:

@@ -55,13 +55,15 @@ def _check_subnets(view: View) -> Iterator[str]:
 
 def _check_addresses(view: View) -> Iterator[str]:
     nets = {row.id: (row.name, row.subnets) for row in view.all(Network) if row.vni is not None}
+    renumbering = {row.id for row in view.all(Network) if row.is_renumbering}
     owners: dict[tuple[NetworkId, str], str] = {}
     for network_id, address, owner in _allocated_addresses(view):
         if network_id not in nets:
             yield f"{owner} has {address} on a network that does not exist"
             continue
         name, subnets = nets[network_id]
-        if not any(_is_in(address, subnet) and not _is_edge(address, subnet) for subnet in subnets):
+        is_valid = any(_is_in(address, s) and not _is_edge(address, s) for s in subnets)
+        if not is_valid and network_id not in renumbering:
             yield (
                 f"{owner} has {address} on {name}, which is not a host address in "
                 f"{', '.join(subnets)}"

@@ -32,6 +32,7 @@ from skep.manager.orchestration.allocator.core.index import (
     may_have_vips,
     needs_ingress_address,
 )
+from skep.manager.orchestration.allocator.core.ingress import iter_moves
 from skep.manager.orchestration.allocator.core.networks import (
     Cursors,
     HostAllocator,
@@ -128,7 +129,7 @@ class Allocator(Reconciler):
         for row in tuple(tx.base_writes.values()):
             if type(row) is Service and _has_new_ports(row):
                 self._allocate_ports(tx, row.id)
-        if any(type(row) is Task and _may_need_addresses(row) for row in tx.base_writes.values()):
+        if any(map(_may_need_addresses, tx.base_writes.values())):
             with self._index.invalidate_on_error():
                 self._allocate(tx)
 
@@ -171,6 +172,8 @@ class Allocator(Reconciler):
         hosts = HostAllocator(tx, self._cursors, index, lambda row: self._index.write(tx, row))
         yield from self._allocate_service_vips(tx, index, hosts)
         ingress = find_ingress_network(tx)
+        if ingress is not None and ingress.is_renumbering:
+            yield from iter_moves(tx, ingress, hosts)
         for node_id in tuple(index.nodes_without_address):
             node = tx.get(Node, node_id)
             if node is not None and ingress is not None and not hosts.check_available(ingress):
@@ -229,9 +232,11 @@ class Allocator(Reconciler):
             tx.update(replace(service, ports=ports))
 
 
-def _may_need_addresses(task: Task) -> bool:
-    """Return whether a task is new, or has left addresses for the next task in its slot."""
-    return is_new(task) or (task.address_lease is AddressLease.SLOT and task.is_terminal)
+def _may_need_addresses(row: Object | None) -> bool:
+    """Return whether a row is a new task, has left addresses for its slot, or has a new subnet."""
+    if type(row) is Task:
+        return is_new(row) or (row.address_lease is AddressLease.SLOT and row.is_terminal)
+    return type(row) is Network and row.is_renumbering
 
 
 def _remove_users(tx: Transaction) -> None:

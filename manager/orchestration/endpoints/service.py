@@ -34,7 +34,7 @@ from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Network, Secret, Service, Task
+from skep.domain.rows.objects import Cluster, Network, Secret, Service, Task
 from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.database.rpc.errors import already_exists, duplicate_error
@@ -72,7 +72,7 @@ ERROR_LOG_PERIOD_S = 1.0
 LOGGED_ERRORS_LIMIT = 3
 
 # Row types from which netproxy updates are built.
-_WATCHED = frozenset((Network, Node, Secret, Service, Task))
+_WATCHED = frozenset((Cluster, Network, Node, Secret, Service, Task))
 
 SubscriberKey = tuple[NodeId, str]
 """The node ID and the instance ID of the node's netproxy."""

@@ -115,7 +115,7 @@ class TaskConnections:
         entry = node.node
         number = next((s.number for s in plan.sources if s.address == entry.ingress_address), 0)
         # Connections from tasks to a published port have the node's address as their source.
-        node_addresses = frozenset(filter(is_address, (entry.address, entry.ingress_address)))
+        node_addresses = frozenset(filter(is_address, entry.unique_addresses))
         jobs: dict[Namespace, partial[_ResetResult]] = {}
         for path, links in tasks.items():
             hosts = node_addresses.union(

@@ -183,6 +183,8 @@ class Links:
 
     def _apply(self, plan: KernelPlan) -> tuple[NetproxyError, ...]:
         sandbox = self._parts[0]
+        if plan.ingress is not None and plan.ingress.mesh_mtu:
+            sandbox.set_mesh_mtu(plan.ingress.mesh_mtu)
         try:
             sandbox.ensure_read()
         except OSError as error:

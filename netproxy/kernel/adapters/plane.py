@@ -441,7 +441,9 @@ class KernelPlane:
             ),
             nodes=plan.sources,
             mtus=plan.narrow_mtus,
-            tasks=ingress_links(tasks.values(), plan.ingress_address),
+            tasks=ingress_links(
+                tasks.values(), plan.ingress_address, plan.ingress.subnets if plan.ingress else ()
+            ),
         )
 
     def _links(self) -> dict[str, tuple[TaskLink, ...]]:

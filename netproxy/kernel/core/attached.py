@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from skep.domain.address import find_subnet
 from skep.domain.messages.attach import AttachRequest
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -39,13 +40,18 @@ def egress_addresses(tasks: Iterable[AttachedTask]) -> Iterator[str]:
     )
 
 
-def ingress_links(tasks: Iterable[AttachedTask], node_address: str) -> dict[str, IngressLink]:
+def ingress_links(
+    tasks: Iterable[AttachedTask], node_address: str, subnets: Sequence[str]
+) -> dict[str, IngressLink]:
     """Return the tasks' ingress links, keyed by namespace path.
 
-    The result is empty until the node has an ingress address.
+    The result is empty until the node has an address in the ingress network's `subnets`. It omits
+    tasks that still have an address in a former subnet.
     """
+    if not (node_address and find_subnet(node_address, subnets)):
+        return {}
     return {
         task.scope.path: IngressLink(task.ingress.interface, task.ingress.address, node_address)
         for task in tasks
-        if task.ingress is not None and node_address
+        if task.ingress is not None and find_subnet(task.ingress.address, subnets)
     }

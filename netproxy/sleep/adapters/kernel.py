@@ -68,6 +68,9 @@ class KernelSockets:
         ports = gate.service.ports
         local = self._local.listen(gate, {*(port.target for port in ports), *gate.service.routed})
         published = {port.target for port in ports if not port.host_ip}
+        if self._forwarded and self._ingress and self._forwarded.host != self._ingress.gateway:
+            self._forwarded.close()
+            self._forwarded = None
         if published and self._forwarded is None:
             self._forwarded = await self._attach_holder(snapshot)
         if self._forwarded is None:

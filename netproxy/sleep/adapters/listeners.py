@@ -49,6 +49,11 @@ class PortListeners:
         for listener in self._listeners.pop(gate, {}).values():
             self._streams.stop(listener)
 
+    def close(self) -> None:
+        """Close the listeners of all services."""
+        for gate in tuple(self._listeners):
+            self.release(gate)
+
     def _open(self, destination: Destination) -> socket.socket:
         listener = bind(self.host, namespace=self._namespace)
         self._streams.serve(listener, lambda _: destination)

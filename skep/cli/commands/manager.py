@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from skep import client
-from skep.cli.cluster import session
+from skep.cli.cluster import network_changes, session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
@@ -35,12 +35,29 @@ from skep.localcluster import cluster as local
 
 def update(options: ClusterUpdateOptions) -> None:
     """Update the cluster's settings."""
-    if options.processes is None and options.node_timeout_s is None:
-        raise Failure("nothing to update; use --processes or --node-timeout", Exit.USAGE)
+    subnet, mtu = options.ingress_subnet, options.mesh_mtu
+    if (options.processes, options.node_timeout_s, subnet, mtu) == (None, None, None, None):
+        raise Failure(
+            "nothing to update; use --processes, --node-timeout, --ingress-subnet or --mesh-mtu",
+            Exit.USAGE,
+        )
 
     async def script(cluster: Cluster) -> None:
-        processes = ProcessPolicy(options.processes) if options.processes else None
-        await cluster.update(processes=processes, node_timeout_s=options.node_timeout_s)
+        await cluster.update(
+            processes=ProcessPolicy(options.processes) if options.processes else None,
+            node_timeout_s=options.node_timeout_s,
+            ingress_subnet=subnet,
+            mesh_mtu=mtu,
+        )
+        if subnet is None and mtu is None:
+            return
+        output.note(network_changes.INGRESS_NOTICE if subnet else network_changes.MTU_NOTICE)
+        ingress = await network_changes.wait_until_applied(cluster)
+        if subnet is not None:
+            await network_changes.warn_of_hostnames(cluster, ingress)
+            print(f"ingress subnet: {ingress.network.subnet}")
+        if mtu is not None:
+            print(f"mesh MTU: {mtu}")
 
     session.run(options, script)
 

@@ -145,6 +145,8 @@ class ClusterUpdateOptions(ClusterOptions):
 
     processes: str | None
     node_timeout_s: float | None
+    ingress_subnet: str | None
+    mesh_mtu: int | None
 
 
 class ClusterTransferLeaderOptions(ClusterOptions):
@@ -197,6 +199,9 @@ def cluster(cluster: Subparsers) -> None:
     text = "who can run services as host processes, without a container"
     update.choice("--processes", "deployers|admins|off", text)
     node_timeout_flag(update)
+    text = "move the ingress network, which interrupts published ports; auto selects a free subnet"
+    update.value("--ingress-subnet", "CIDR|auto", text)
+    update.value("--mesh-mtu", "BYTES", "MTU of the mesh's tunnel, a multiple of 16", type=count)
     text = "transfer leadership to another manager"
     transfer = command(
         cluster, "transfer-leader", "manager.transfer", ClusterTransferLeaderOptions, text, target

@@ -60,6 +60,9 @@ class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     processes: ProcessPolicy | None = None
     node_timeout_ns: int | None = None
+    ingress_subnet: str | None = None
+    """A new subnet for the ingress network, or "auto" for one that no node uses."""
+    mesh_mtu: int | None = None
 
 
 class GetClusterResponse(Struct, frozen=True, kw_only=True):

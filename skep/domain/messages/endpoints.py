@@ -161,6 +161,8 @@ class NetworkEntry(Struct, frozen=True, kw_only=True):
     is_ingress: bool = False
     is_encrypted: bool = False
     extra_subnets: tuple[str, ...] = ()
+    mesh_mtu: int = 0
+    """In a mesh, the MTU of the tunnel. Set only for the ingress network, which all nodes have."""
 
     @property
     def subnets(self) -> tuple[str, ...]:
@@ -191,6 +193,18 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """See `MTU_ATTRIBUTE`. 0 if the node does not report it."""
     other_addresses: tuple[str, ...] = ()
     """Further addresses from which the node may send VXLAN packets."""
+
+    @property
+    def unique_addresses(self) -> tuple[str, ...]:
+        """The addresses that identify the node.
+
+        In a mesh, `address` does not: another node or a client may have it on its own network.
+        """
+        return (
+            (self.ingress_address,)
+            if self.mesh is not None
+            else (self.address, self.ingress_address)
+        )
 
 
 class NetworkQuery(Struct, frozen=True, kw_only=True):
@@ -381,7 +395,7 @@ def is_placed(task: Task) -> bool:
     return task.node_id is not None and not task.is_terminal
 
 
-def project_network(network: Network, *, is_mesh: bool = False) -> NetworkEntry | None:
+def project_network(network: Network, *, mesh_mtu: int = 0) -> NetworkEntry | None:
     """Return a network's entry, or None if the network has not been allocated yet.
 
     In a mesh, all networks are encrypted.
@@ -396,8 +410,9 @@ def project_network(network: Network, *, is_mesh: bool = False) -> NetworkEntry 
         gateway=network.gateway,
         is_internal=network.spec.is_internal,
         is_ingress=network.is_ingress,
-        is_encrypted=network.spec.is_encrypted or is_mesh,
+        is_encrypted=network.spec.is_encrypted or bool(mesh_mtu),
         extra_subnets=network.extra_subnets,
+        mesh_mtu=mesh_mtu if network.is_ingress else 0,
     )
 
 

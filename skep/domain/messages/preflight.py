@@ -119,6 +119,8 @@ class CheckJoinRequest(Struct, frozen=True, kw_only=True):
     mesh: MeshLocation = MeshLocation()
     token: str = ""
     """If set, the peers exchange probes with the caller during the call; see `ProbeExchange`."""
+    routes: str = ""
+    """The ranges that the machine uses, as in the node attribute `network.routes`."""
 
 
 class CheckJoinResponse(Struct, frozen=True, kw_only=True):
@@ -136,6 +138,14 @@ class CheckJoinResponse(Struct, frozen=True, kw_only=True):
     """The names of nodes that cannot be peers because they are down."""
     peers: tuple[NodeExchange, ...] = ()
     """With a token, the results of the peers that responded."""
+    ingress_subnets: tuple[str, ...] = ()
+    """The subnets to which every node has a route."""
+    spare_subnet: str = ""
+    """If those overlap the request's `routes`, a subnet that the ingress network can move to."""
+    cluster_ranges: str = ""
+    """The cluster's networks and node addresses, which the node's egress subnet must avoid, in the
+    format of `routes`.
+    """
 
 
 class CheckPromotionRequest(Struct, frozen=True, kw_only=True):

@@ -113,7 +113,7 @@ class Cluster(Object, frozen=True, kw_only=True):
     node_timeout_ns: int = MIN_NODE_TIMEOUT_NS
     """How long a node may be silent before it is marked down and its tasks are replaced."""
     mesh_mtu: int = 0
-    """The MTU of the WireGuard tunnel if the cluster is a mesh, or else 0. It never changes."""
+    """The MTU of the WireGuard tunnel if the cluster is a mesh, or else 0."""
     initial_routes: str = ""
     """The ranges that the first machine used when the cluster was created, as in the node attribute
     `network.routes`. The ingress network is allocated before any node has registered.
@@ -149,6 +149,8 @@ class Network(Object, frozen=True, kw_only=True):
     owner: str = ""
     extra_subnets: tuple[str, ...] = ()
     """Subnets that were added when the network ran out of addresses. They are never removed."""
+    is_renumbering: bool = False
+    """Whether the ingress network has a new subnet, and some addresses are still in the old one."""
 
     @property
     def subnets(self) -> tuple[str, ...]:

@@ -203,6 +203,9 @@ class AllocationIndex:
             self.hosts.pop(old.id, None)
         elif new is not None and new.is_ingress:
             self._ingress = new.id
+            owners = self.hosts.get(new.id, {})
+            if old is not None and old.gateway != new.gateway and old.gateway in owners:
+                del owners[old.gateway]
 
     def check(self, view: View) -> None:
         """Verify the index against a full rebuild. Used by tests and the simulator."""

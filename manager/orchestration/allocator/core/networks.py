@@ -307,5 +307,7 @@ def has_pending_allocations(view: View, index: AllocationIndex) -> bool:
         bool(index.new or index.blocked or index.nodes_without_address)
         or _has_pending_vips(view, index)
         or find_ingress_network(view) is None
-        or any(row.vni is None or row.is_removing for row in view.all(Network))
+        or any(
+            row.vni is None or row.is_removing or row.is_renumbering for row in view.all(Network)
+        )
     )

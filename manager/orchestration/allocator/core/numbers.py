@@ -222,13 +222,14 @@ class SubnetPool:
         if not self._has_cursor and not explicit:
             self.cursor = max(self.cursor, span[1] + 1)
 
-    def take(self, *prefixes: int) -> str | None:
+    def take(self, *prefixes: int, is_strict: bool = False) -> str | None:
         """Allocate the next free subnet with the first prefix length that fits, or return None.
 
         If every free subnet overlaps a route, the widest routes are ignored first. A route that
-        covers a whole pool therefore does not hide the narrower routes of other nodes.
+        covers a whole pool therefore does not hide the narrower routes of other nodes. With
+        `is_strict`, no route is ignored.
         """
-        for widest in _ROUTE_SIZES:
+        for widest in _ROUTE_SIZES[: 1 if is_strict else None]:
             avoided = _merge(span for span in self._routes if span[1] - span[0] < widest)
             for prefix in prefixes:
                 if subnet := self._take(prefix, avoided):

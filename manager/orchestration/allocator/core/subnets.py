@@ -94,7 +94,8 @@ def expand_network(
         min_prefix = min(int(subnet.partition("/")[2]) for subnet in network.subnets)
         desired_prefix = max(min_prefix - GROWTH_BITS, MIN_GROWTH_PREFIX, min_share_prefix(cluster))
         prefixes = range(min(desired_prefix, cluster.subnet_prefix), cluster.subnet_prefix + 1)
-        if (subnet := subnets.take(*prefixes)) is not None:
+        # Every node gets a route to an ingress subnet, which would hide its own network.
+        if (subnet := subnets.take(*prefixes, is_strict=network.is_ingress)) is not None:
             expanded = replace(network, extra_subnets=(*network.extra_subnets, subnet))
             if owner := network.owner:
                 owned = (row for row in view.all(Network) if row.owner == owner)
@@ -102,10 +103,10 @@ def expand_network(
                 if pool_usage_fraction(view, networks) > DEPLOYER_POOL_FRACTION:
                     return _limit_reached_message(network), cursor
             return expanded, subnets.cursor
-    return (
-        f"no subnet is available in {', '.join(pools_of(cluster))}: remove unused networks",
-        cursor,
-    )
+    remedy = "remove unused networks"
+    if network.is_ingress:
+        remedy += ", or run 'skep cluster update --ingress-subnet auto'"
+    return f"no subnet is available in {', '.join(pools_of(cluster))}: {remedy}", cursor
 
 
 def _limit_reached_message(network: Network) -> str:

@@ -20,7 +20,7 @@ from skep.domain.messages.session import (
     RegistryCredentials,
 )
 from skep.domain.rows.copies import ExpectedCopy
-from skep.domain.rows.objects import AddressLease, Object, Task
+from skep.domain.rows.objects import AddressLease, Attachment, Object, Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.stop_checks import StopCheckRequest
 from skep.domain.spec.hooks import per_replica
@@ -79,6 +79,7 @@ def affects_worker(task: Task, old: Object | None) -> bool:
         or task.is_terminal is not old.is_terminal
         or task.volumes != old.volumes
         or task.address_lease is not old.address_lease
+        or task.attachments != old.attachments
         or task.kill_delay_ns != old.kill_delay_ns
         or task.stop_check != old.stop_check
         # The task may have drained by now.
@@ -90,8 +91,8 @@ def affects_worker(task: Task, old: Object | None) -> bool:
 class SentAssignments:
     """The assignments and files that have been sent in one session.
 
-    Only a task's desired state, retained volumes, expected copies, provisional addresses, kill
-    delay, safe-to-stop request and `LiveSettings` can change. Files are immutable.
+    Only a task's desired state, retained volumes, expected copies, addresses, kill delay,
+    safe-to-stop request and `LiveSettings` can change. Files are immutable.
     """
 
     sequence: int = 0
@@ -102,6 +103,7 @@ class SentAssignments:
     """Set when the node's recorded or reported copies have changed since the last update."""
     _copies: dict[TaskId, tuple[ExpectedCopy, ...]] = field(default_factory=dict)
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
+    _attachments: dict[TaskId, tuple[Attachment, ...]] = field(default_factory=dict)
     _provisional: set[TaskId] = field(default_factory=set)
     _with_kill_delay: set[TaskId] = field(default_factory=set)
     _stop_checks: dict[TaskId, StopCheckRequest | None] = field(default_factory=dict)
@@ -129,6 +131,7 @@ class SentAssignments:
             if self.tasks.get(task.id) is not task.desired_state
             or (task.volumes and task.volumes != self._volumes.get(task.id))
             or (task.id in self._provisional and task.address_lease is not AddressLease.PROVISIONAL)
+            or task.attachments != self._attachments.get(task.id, ())
             or (task.kill_delay_ns is not None and task.id not in self._with_kill_delay)
             or task.stop_check != self._stop_checks.get(task.id)
             or (self.has_new_copies and self._has_new_copies(task, source))
@@ -177,6 +180,7 @@ class SentAssignments:
             self._task_dependencies.pop(task_id, None)
             self._volumes.pop(task_id, None)
             self._copies.pop(task_id, None)
+            self._attachments.pop(task_id, None)
             self._stop_checks.pop(task_id, None)
         self._provisional.difference_update(removed, (task.id for task in changed))
         self._provisional.update(
@@ -185,6 +189,7 @@ class SentAssignments:
         self._with_kill_delay.difference_update(removed)
         self._with_kill_delay.update(task.id for task in changed if task.kill_delay_ns is not None)
         self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
+        self._attachments.update((task.id, task.attachments) for task in changed)
         self.tasks.update((task.id, task.desired_state) for task in changed)
         for task in changed:
             if task.stop_check is not None or task.id in self._stop_checks:

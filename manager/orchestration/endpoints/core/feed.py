@@ -29,7 +29,7 @@ from skep.domain.messages.endpoints import (
 )
 from skep.domain.options.templates import task_hostname
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Network, Service, Task
+from skep.domain.rows.objects import Cluster, Network, Service, Task
 from skep.domain.rows.positions import StatePosition
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import Change
@@ -173,6 +173,8 @@ class EndpointFeed:
                 entry = None if network is None else _project_network(view, network)
                 if is_changed := self._networks.set(network_id, entry, self.version):
                     affected = (s.id for s in view.all(Service) if _uses_network(s, name))
+            case Cluster():
+                is_changed = self._update_mesh_mtu(view)
         services.update(dict.fromkeys(affected))
         return is_changed
 
@@ -189,6 +191,14 @@ class EndpointFeed:
         if projected is None or not self._predecessors:
             return projected
         return with_handovers(view, projected, service, self._predecessors.values())
+
+    def _update_mesh_mtu(self, view: View) -> bool:
+        """Update the entry of the ingress network, and return whether it changed."""
+        return any(
+            self._networks.set(row.id, _project_network(view, row), self.version)
+            for row in view.all(Network)
+            if row.is_ingress
+        )
 
     def changed_at(self, service_id: ServiceId) -> int:
         """Return the version of a service's last endpoint change.
@@ -315,7 +325,7 @@ def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Ra
 
 
 def _project_network(view: View, network: Network) -> NetworkEntry | None:
-    return project_network(network, is_mesh=bool(read_mesh_mtu(view)))
+    return project_network(network, mesh_mtu=read_mesh_mtu(view))
 
 
 def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEndpoints | None:

@@ -2,23 +2,98 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Network
+
+from skep.domain import mesh
 from skep.domain.base import replace
+from skep.domain.checks.service import check_subnet
+from skep.domain.host_networks import AUTO_SUBNET, describe_overlaps, is_private
 from skep.domain.messages.control import UpdateClusterRequest
+from skep.domain.messages.endpoints import project_node
 from skep.domain.node_timeout import check_node_timeout
-from skep.domain.rows.objects import Cluster
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Cluster, Network
+from skep.errors import Rejected
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.allocator.core import ingress
+from skep.manager.orchestration.allocator.core.networks import find_ingress_network
+
+_FIELD = "ingress_subnet"
 
 
 def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
     """Update the cluster's settings and return the new row.
 
     Raises:
-        Rejected: The node timeout is out of range.
+        Rejected: A value is invalid.
+        CallError: The ingress subnet or the MTU would not work on one of the nodes.
     """
     [cluster] = tx.all(Cluster)
     if request.node_timeout_ns is not None:
         check_node_timeout(request.node_timeout_ns)
         cluster = replace(cluster, node_timeout_ns=request.node_timeout_ns)
+    if request.mesh_mtu is not None:
+        _check_mesh_mtu(tx, cluster, request.mesh_mtu)
+        cluster = replace(cluster, mesh_mtu=request.mesh_mtu)
+    if request.ingress_subnet is not None:
+        _move_ingress(tx, request.ingress_subnet)
     tx.update(replace(cluster, processes=request.processes or cluster.processes))
     [changed] = tx.all(Cluster)
     return changed
+
+
+def _check_mesh_mtu(view: View, cluster: Cluster, mtu: int) -> None:
+    if not cluster.mesh_mtu:
+        raise failed_precondition(
+            "this cluster is not a mesh, so its networks follow the MTU of the nodes' interfaces; "
+            "change the MTU of the interfaces instead"
+        )
+    mesh.check_mtu(mtu)
+    entries = filter(None, map(project_node, view.all(Node)))
+    limits = [(mesh.find_max_mtu(e.mtu, e.address), e.name, e.mtu) for e in entries if e.mtu]
+    # Lowering the MTU never makes matters worse.
+    if limits and mtu > max(cluster.mesh_mtu, min(limits)[0]):
+        limit, name, interface_mtu = min(limits)
+        raise failed_precondition(
+            f"the interface of node {name} has an MTU of {interface_mtu}, which is too small for a "
+            f"mesh MTU of {mtu}; raise it, or use --mesh-mtu {max(limit, cluster.mesh_mtu)}"
+        )
+
+
+def _move_ingress(tx: Transaction, subnet: str) -> None:
+    network = find_ingress_network(tx)
+    if network is not None and subnet == network.subnet:
+        return
+    if network is None or network.vni is None or network.is_renumbering:
+        raise failed_precondition("the ingress network is still being allocated; try again shortly")
+    spare = ingress.find_spare_subnet(tx, network)
+    if subnet != AUTO_SUBNET:
+        _check_ingress_subnet(tx, network, subnet, spare)
+    elif not (subnet := spare):
+        raise failed_precondition(
+            "none of the ranges that Skep selects from is unused on all nodes; specify a subnet"
+        )
+    tx.update(ingress.with_subnet(tx, network, subnet))
+
+
+def _check_ingress_subnet(view: View, network: Network, text: str, spare: str) -> None:
+    check_subnet(text, _FIELD)
+    subnet = IPv4Network(text)
+    remedy = f"use --ingress-subnet {spare}" if spare else "choose another subnet"
+    if not is_private(subnet):
+        raise Rejected(
+            f"{_FIELD}: {subnet} is not a private range, and nodes could no longer reach its "
+            f"hosts on the internet or on a VPN; {remedy}",
+            field=_FIELD,
+        )
+    taken = {other: f"{what} ({other})" for other, what in ingress.list_taken_ranges(view).items()}
+    if overlaps := describe_overlaps(subnet, taken):
+        raise failed_precondition(f"{subnet} overlaps {overlaps}; {remedy}", _FIELD)
+    if subnet.num_addresses < (needed := ingress.count_needed_addresses(view, network)):
+        raise failed_precondition(
+            f"{subnet} has {subnet.num_addresses} addresses, but the nodes and the tasks with "
+            f"published ports need {needed}; {remedy}",
+            _FIELD,
+        )

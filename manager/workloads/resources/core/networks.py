@@ -69,9 +69,13 @@ def update_network(tx: Transaction, request: UpdateNetworkRequest) -> Network:
             tasks must reach.
     """
     network = find(tx, Network, request.ref)
-    if network.is_removing or network.is_ingress:
-        reason = "is being removed" if network.is_removing else "is extended automatically"
-        raise failed_precondition(f"network {network.name!r} {reason}")
+    if network.is_removing:
+        raise failed_precondition(f"network {network.name!r} is being removed")
+    if network.is_ingress:
+        raise failed_precondition(
+            f"network {network.name!r} is extended automatically; to replace its subnet, run 'skep "
+            "cluster update --ingress-subnet auto'"
+        )
     subnets = known_subnets(network)
     for index, subnet in enumerate(request.subnets_added):
         field = f"subnets_added[{index}]"

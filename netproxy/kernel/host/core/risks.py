@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Network, ip_address
 from typing import Any
 
+from skep.domain.host_networks import describe_overlaps
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, HOST_INGRESS
 from skep.netproxy.kernel.nft.core.reader import items_of
 
 GUIDE = "see docs/firewalls.md"
-CLASHES_SHOWN = 3
 # The headers of VXLAN, and of IPv4 and UDP inside it.
 UDP_OVERHEAD = 50 + 20 + 8
 CONNTRACK_FULL_FRACTION = 0.9
@@ -37,13 +37,10 @@ def describe_clashes(
     for network in networks:
         remedy = "recreate the network with another subnet"
         if network.is_ingress:
-            remedy = "move the host's network, or create the cluster with --default-addr-pool"
+            remedy = "run 'skep cluster update --ingress-subnet auto'"
         subnets.update(dict.fromkeys(network.subnets, (f"network {network.name}", remedy)))
     for subnet, (subject, remedy) in subnets.items():
-        overlaps = IPv4Network(subnet).overlaps
-        widest_first = sorted(filter(overlaps, used), key=lambda n: (n.prefixlen, n))
-        if widest_first:
-            clashes = ", ".join(used[network] for network in widest_first[:CLASHES_SHOWN])
+        if clashes := describe_overlaps(IPv4Network(subnet), used):
             yield (
                 f"{subject} ({subnet}) overlaps the host's {clashes}, so traffic to the shared "
                 f"addresses can reach the wrong destination; {remedy}"

@@ -29,7 +29,10 @@ class NodeConfig:
     egress_subnet: str = DEFAULT_EGRESS_SUBNET
     """The subnet from which tasks get their egress addresses."""
     mesh_mtu: int = 0
-    """The MTU of the WireGuard tunnel if the cluster is a mesh, or else 0."""
+    """The MTU of the WireGuard tunnel if the cluster is a mesh, or else 0.
+
+    The managers' current setting replaces it.
+    """
     directory: Path = Path("/run/skep")
     namespace: Path | None = None
     """Path of the node's network namespace, which must hold `address`, or None for the namespace of

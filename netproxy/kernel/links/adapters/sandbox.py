@@ -63,6 +63,7 @@ class Sandbox:
         """The ports whose source guard `read` has restored, and that have not been reported yet."""
         self._indexes: dict[str, int] = {}
         self._is_read = False
+        self.underlay: Underlay
         self.host = Netlink()
         # Netlink sockets in the sandbox and in the tunnel namespace, which is created with the
         # first encrypted network.
@@ -81,6 +82,12 @@ class Sandbox:
         for netlink in (self.host, self.netlink, self.tunnel):
             if netlink is not None:
                 netlink.close()
+
+    def set_mesh_mtu(self, mtu: int) -> None:
+        """Replace the MTU that a node of a mesh was configured with when it joined."""
+        if self.config.mesh_mtu not in (0, mtu):
+            self.config = replace(self.config, mesh_mtu=mtu)
+            self.underlay = replace(self.underlay, mesh_mtu=mtu)
 
     def ensure_tunnel(self) -> Netlink:
         """Return the socket in the tunnel namespace, creating it if needed. Raises OSError."""

@@ -83,6 +83,7 @@ class Tasks:
         else:
             netlink = netns.run_in_new(lambda: _open_netlink(reverse_path, is_new=True), path)
         try:
+            self._remove_renumbered(task_id, links)
             veths = [self._veth(task_id, *pair) for pair in zip(links, bridges, strict=True)]
             if has_egress:
                 veths.append(self._egress.veth(task_id))
@@ -101,6 +102,13 @@ class Tasks:
             raise
         finally:
             netlink.close()
+
+    def _remove_renumbered(self, task_id: str, links: Sequence[TaskLink]) -> None:
+        """Remove the links that have an old address, along with their MAC, routes and guard."""
+        for link in links:
+            name = interface_name(TASK, task_id, link.network_id)
+            if (port := self._sandbox.ports.get(name)) is not None and port.address != link.address:
+                self._sandbox.remove([name])
 
     def _veth(self, task_id: str, link: TaskLink, bridge: tuple[int, int]) -> Veth:
         node, name = self._config.node, interface_name(TASK, task_id, link.network_id)

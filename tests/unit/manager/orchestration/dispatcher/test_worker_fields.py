@@ -72,7 +72,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "JoinRequest": {VALIDATED: "public_key name address", SCALAR: "availability", NESTED: "mesh"},
     "MeshLocation": {VALIDATED: "public_addresses site listen_address"},
     "CheckJoinRequest": {
-        VALIDATED: "public_key name address advertised_address",
+        VALIDATED: "public_key name address advertised_address routes",
         RELAYED: "token",
         NESTED: "mesh",
     },
