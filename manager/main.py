@@ -52,6 +52,11 @@ from skep.manager.database.raft.replica import StateFailed
 from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.manager.orchestration.identity.permissions import SERVICES
 from skep.manager.server.adapters import metrics, unlocking
+from skep.manager.server.adapters.addresses import (
+    ExtraAddresses,
+    MultihomedDatagrams,
+    MultihomedTransport,
+)
 from skep.manager.server.adapters.authority import read_bootstrap_ca, watch_ca
 from skep.manager.server.adapters.metrics import database_bytes
 from skep.manager.server.adapters.renewal import run_certificate_renewal
@@ -112,8 +117,8 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether the whole cluster is on one machine; see `ManagerConfig`."""
     listen: str = ""
     """IP address to bind instead of the advertised addresses in `control` and `raft`."""
-    also_listen: str = ""
-    """An IP address of the other family on which to serve the control API too."""
+    also_listen: tuple[str, ...] = ()
+    """Further advertised IP addresses. Each is bound too, once this machine has it."""
     data_dir: str
     identity: str
     """Directory with the manager's identity; see `skep.identity.adapters.credentials`."""
@@ -201,11 +206,10 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     await keys.open()
     identity, secret = Path(config.identity), keys.identity_secret
     credentials = Credentials(identity, partial(decrypt_private_key, secret=secret))
-    env = real_env(config.name, GrpcTransport(SERVICES, credentials), disk, UdpSockets())
-    env = dataclasses.replace(env, clock=fastloop.PreciseClock(), sandbox=ProcessSandbox())
+    env, extra = _create_env(config, credentials, disk)
     node = ManagerNode(
         env,
-        TcpTransport(LINK_FRAME_BYTES, credentials),
+        MultihomedTransport(TcpTransport(LINK_FRAME_BYTES, credentials), extra),
         _manager_config(config),
         sizes=partial(database_bytes, Path(config.data_dir)),
         keys=keys,
@@ -224,13 +228,13 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         "identity/key", serve_key(credentials.directory, lambda: credentials.tls_material.key)
     )
     await node.start()
-    docker_api = _serve_docker_api(env, node, config, credentials)
-    web_ui = _serve_web_ui(env, node, config, credentials)
+    docker_api = _serve_docker_api(extra, node, config, credentials)
+    web_uis = _serve_web_ui(extra, node, config, credentials)
     renewal = run_certificate_renewal(env, node.store, credentials, node.address)
     env.spawn("identity/renewal", renewal)
     metrics.register(node)
     if not is_serving_metrics:
-        telemetry.serve(config.metrics, credentials)
+        _serve_metrics(extra, config.metrics, credentials)
     telemetry.watch_loop(env)
     telemetry.watch_certificate(credentials)
     telemetry.watch_gc()
@@ -242,7 +246,8 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     code = await exit_code
     try:
         async with asyncio.timeout(STOP_DEADLINE_S):
-            await web_ui.close()
+            for web_ui in web_uis:
+                await web_ui.close()
             await docker_api.close()
             await node.stop()
     except TimeoutError:
@@ -250,14 +255,38 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     return code
 
 
+def _create_env(
+    config: ConfigFile, credentials: Credentials, disk: RealDisk
+) -> tuple[Env, ExtraAddresses]:
+    transport, datagrams = GrpcTransport(SERVICES, credentials), UdpSockets()
+    env = real_env(config.name, transport, disk, datagrams)
+    env = dataclasses.replace(env, clock=fastloop.PreciseClock(), sandbox=ProcessSandbox())
+    extra = ExtraAddresses(env, config.also_listen)
+    multihomed = dataclasses.replace(
+        env,
+        transport=MultihomedTransport(transport, extra),
+        datagrams=MultihomedDatagrams(datagrams, extra),
+    )
+    return multihomed, extra
+
+
+def _serve_metrics(extra: ExtraAddresses, address: str, credentials: Credentials) -> None:
+    async def bind(other: tuple[str, int]) -> None:
+        telemetry.serve(format_address(other), credentials)
+
+    if telemetry.serve(address, credentials):
+        extra.bind(parse_address(address)[1], bind)
+
+
 def _serve_docker_api(
-    env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials
+    extra: ExtraAddresses, node: ManagerNode, config: ConfigFile, credentials: Credentials
 ) -> HttpServer:
     """Serve the Docker Engine API on a Unix socket and over TLS.
 
     If the port is in use, log a warning and continue, because the manager's other work is more
     important.
     """
+    env = extra.env
     node.gateway.enable_logins(attempt_login)
     server = HttpServer(env, node.gateway.serve, credentials.identity)
     path = Path(config.data_dir) / DOCKER_SOCKET
@@ -269,12 +298,17 @@ def _serve_docker_api(
         server.listen_tls(listening, tls.context())
     except OSError as error:
         log.warning("docker-api=%s failed to listen why=%s", format_address(listening), error)
+
+    async def bind(address: tuple[str, int]) -> None:
+        server.listen_tls(address, tls.context())
+
+    extra.bind(DOCKER_PORT, bind)
     return server
 
 
 def _serve_web_ui(
-    env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials
-) -> WebUiListener:
+    extra: ExtraAddresses, node: ManagerNode, config: ConfigFile, credentials: Credentials
+) -> list[WebUiListener]:
     """Serve the web UI. If the port is in use, log a warning and continue without it."""
     listener = WebUiListener(node.web_ui_context(credentials.identity), credentials)
     advertised = parse_address(config.control)[0]
@@ -283,19 +317,30 @@ def _serve_web_ui(
     if not is_loopback(advertised):
         find = CustomCertificates(node.store, credentials).find
         certificate = ServerCertificate(
-            env, node.store, credentials, _hosts(config), make=browser_context, find=find
+            extra.env, node.store, credentials, _hosts(config), make=browser_context, find=find
         )
         tls = certificate.context()
     try:
         listener.listen(listening, tls)
     except OSError as error:
         log.warning("page=%s failed to listen why=%s", format_address(listening), error)
-    return listener
+    listeners = [listener]
+
+    async def bind(address: tuple[str, int]) -> None:
+        other = WebUiListener(node.web_ui_context(credentials.identity), credentials)
+        other.listen(address, tls)
+        listeners.append(other)
+
+    if tls is not None:
+        extra.bind(WEB_UI_PORT, bind)
+    return listeners
 
 
 def _hosts(config: ConfigFile) -> tuple[str, ...]:
     """Return the hostnames and addresses at which clients may reach this manager."""
-    return (parse_address(config.control)[0], config.name, "localhost", "127.0.0.1")
+    others = (host for host in config.also_listen if host != "0.0.0.0")
+    hosts = (parse_address(config.control)[0], *others, config.name, "localhost", "127.0.0.1")
+    return tuple(dict.fromkeys(hosts))
 
 
 async def _wait_for_unlock(
@@ -328,7 +373,6 @@ def _manager_config(config: ConfigFile) -> ManagerConfig:
         raft_id=config.raft_id,
         initial_members=initial_members(config),
         listen=config.listen,
-        also_listen=config.also_listen,
         address_pools=config.address_pools,
         initial_routes=config.initial_routes,
         default_engine=config.default_engine,

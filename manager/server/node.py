@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import logging
 from collections.abc import Callable
@@ -62,7 +61,6 @@ from skep.runtime.supervisor import Child, Supervisor
 log = logging.getLogger(__name__)
 
 SESSION = "skep.v1.Workers/Session"
-LISTEN_RETRY_S = 5.0
 
 
 class ManagerNode:
@@ -142,7 +140,6 @@ class ManagerNode:
         self._supervisor = Supervisor(env, "manager", children, on_fatal)
         self._listener: Listener | None = None
         self._datagrams: DatagramSocket | None = None
-        self._second_family: asyncio.Task[None] | None = None
         self._gateway: DockerApiRouter | None = None
         self._served = Service()
         self.control: Control | None = None
@@ -164,14 +161,9 @@ class ManagerNode:
         context = create_context(self._env, self.store, self.leader, self.config, service)
         self._gateway = DockerApiRouter(dataclasses.replace(context, note=self._audit.record))
         self._env.spawn("history", self._history.run())
-        if self.config.also_listen:
-            self._second_family = self._env.spawn("listen", self._serve_second_family(service))
 
     async def stop(self) -> None:
         """Stop the leader's components, transfer leadership, and shut down. Tasks keep running."""
-        if self._second_family is not None:
-            self._second_family.cancel()
-            await asyncio.wait((self._second_family,))
         if self._datagrams is not None:
             self._datagrams.close()
         if self._listener is not None:
@@ -213,25 +205,6 @@ class ManagerNode:
         # The other manager waits for this empty response before it sends calls.
         await stream.send(codec.encode(ResponseBatch()))
         await service.streams[CALLS](stream)
-
-    async def _serve_second_family(self, service: Service) -> None:
-        """Serve the control API on `also_listen` until canceled.
-
-        An IPv6 address may appear late or not at all, which must not keep the manager down. Workers
-        that use this address send their heartbeats on their session streams.
-        """
-        port = parse_address(self._me.control_address)[1]
-        address, listener = format_address((self.config.also_listen, port)), None
-        while listener is None:
-            try:
-                listener = await self._env.transport.listen(address, service)
-            except OSError as error:
-                log.warning("control=%s failed to listen why=%s", address, error)
-                await self._env.clock.sleep(LISTEN_RETRY_S)
-        try:
-            await asyncio.Event().wait()
-        finally:
-            await listener.close()
 
     def _receive_datagrams(self) -> None:
         """Listen for worker heartbeats over UDP.

@@ -15,7 +15,7 @@ import msgspec
 
 from skep.discovery.local.core import Ports
 from skep.domain.address import MANAGERS_FILE, SavedManagers, format_address, parse_address
-from skep.domain.mesh import MeshLocation
+from skep.domain.mesh import MeshLocation, split_endpoint
 from skep.domain.rows.nodes import OverlayPorts
 from skep.errors import OperationError
 
@@ -99,6 +99,22 @@ class Addresses(NamedTuple):
         listening = "" if self.listening == self.data else self.listening
         return MeshLocation(public_addresses=self.public, site=self.site, listen_address=listening)
 
+    @property
+    def also_listening(self) -> tuple[str, ...]:
+        """The advertised addresses that `listening` does not cover.
+
+        The manager also binds each of them that the machine has.
+        """
+        if self.listening == "::":
+            return ()
+        hosts = [self.advertised, *(split_endpoint(text)[0] for text in self.public)]
+        if self.listening == ANY_HOST:
+            hosts = [host for host in hosts if ":" in host]
+        elif ":" in self.listening:
+            # An IPv4 address may be translated to an address that the node does not know.
+            hosts = [host if ":" in host else ANY_HOST for host in hosts]
+        return tuple(host for host in dict.fromkeys(hosts) if host != self.listening)
+
 
 class NodeSettings(NamedTuple):
     """A node's identity and addresses, and the settings for running its tasks."""
@@ -113,6 +129,8 @@ class NodeSettings(NamedTuple):
     mesh_mtu: int = 0
     """The MTU of the WireGuard tunnel if the cluster is a mesh, or else 0."""
     ports: OverlayPorts = OverlayPorts()
+    egress_subnet: str = ""
+    """Stored, so that later changes to the host never renumber the network."""
 
 
 def control_address(host: str) -> str:
@@ -146,13 +164,14 @@ def agent_config(paths: Layout, settings: NodeSettings) -> dict[str, Any]:
 def netproxy_config(paths: Layout, settings: NodeSettings) -> dict[str, Any]:
     """Return the contents of netproxy.json."""
     host = _bind_host(settings)
-    config = {
+    config: dict[str, Any] = {
         **_common(settings),
         "metrics": format_address((host, PORTS.netproxy_metrics)),
         "identity": str(paths.agent_identity),
         "attach": paths.attach,
         "state_dir": str(paths.netproxy_state),
         **({"mesh_mtu": settings.mesh_mtu} if settings.mesh_mtu else {}),
+        **({"egress_subnet": settings.egress_subnet} if settings.egress_subnet else {}),
     }
     if settings.ports != OverlayPorts():
         config |= {"vxlan_port": settings.ports.vxlan, "wireguard_port": settings.ports.wireguard}
@@ -191,9 +210,6 @@ def manager_config(
     `extra` holds either the bootstrap settings of a new cluster or the `joins` flag.
     """
     host, listening = settings.addresses.advertised, settings.addresses.listening
-    second = settings.addresses.location.public_host(ipv6=":" not in host)
-    if listening == "::":
-        second = ""
     return {
         "name": settings.name,
         "node_id": settings.node_id,
@@ -202,8 +218,7 @@ def manager_config(
         "control": control_address(host),
         "raft": raft_address(host),
         "listen": "" if listening == host else listening,
-        # Only an IPv4 address may be translated.
-        **({"also_listen": second if ":" in second else ANY_HOST} if second else {}),
+        "also_listen": settings.addresses.also_listening,
         "metrics": format_address((listening, PORTS.manager_metrics)),
         "peers": {},
         "data_dir": str(paths.manager_state),

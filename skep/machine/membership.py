@@ -13,7 +13,7 @@ from skep.client.adapters.join import call, join
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout, NodeSettings
 from skep.domain.base import ClusterId, NodeId, replace
-from skep.domain.host_networks import DEFAULT_EGRESS_SUBNET, format_routes
+from skep.domain.host_networks import format_routes
 from skep.domain.identity import Identity, Role
 from skep.domain.messages.joining import (
     GetOwnNodeRequest,
@@ -27,7 +27,7 @@ from skep.domain.rows.nodes import (
     NodeState,
     OverlayPorts,
 )
-from skep.domain.rows.objects import Cluster
+from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, DEFAULT_SUBNET_PREFIX, Cluster
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import CallError, Code, ErrorKind, OperationError
 from skep.identity import authority, certificates
@@ -41,7 +41,9 @@ from skep.machine.managerdisk import write_initial_database
 from skep.machine.preflight.checks import Warn, check_init, check_join
 from skep.machine.preflight.local import NodePlan
 from skep.machine.target import JoinTarget, connecting
+from skep.manager.database.store.core.command import Database
 from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
+from skep.manager.orchestration.allocator.core.ingress import list_cluster_ranges
 from skep.manager.orchestration.identity.core.joining import (
     node_id_of,
     raft_id_of,
@@ -88,6 +90,10 @@ def init_cluster(
     check_init(paths, NodePlan(addresses, True, True, config.mesh_mtu, config.ports), warn)
     ids, wall_ns = RandomIds(random.SystemRandom()), time.time_ns()
     cluster_id = ClusterId(ids.new_id())
+    block, database = layout.block_of(addresses.advertised), None
+    if config.backup is not None:
+        database = build_database(config.backup, cluster_id, block, wall_ns)
+    ranges = _select_ranges(paths, config, database, warn)
     issuer = authority.create_authority(cluster_id, wall_ns, ids)
     if config.certificate_life_s is not None:
         issuer = replace(issuer, node_lifetime_s=int(config.certificate_life_s))
@@ -119,37 +125,62 @@ def init_cluster(
         docker=docker,
         mesh_mtu=config.mesh_mtu,
         ports=config.ports,
+        egress_subnet=ranges.egress_subnet,
     )
     _write_worker(paths, settings, warn)
     extra: dict[str, object] = {"default_engine": DOCKER if docker else PROCESS}
-    if config.address_pools:
-        extra["address_pools"] = config.address_pools
-    if paths.is_real:
-        used = pools.used_networks()
-        extra["initial_routes"] = format_routes(
-            (*used, IPv4Network(pools.free_egress_subnet(used)))
-        )
+    extra |= {"address_pools": ranges.pools, "initial_routes": ranges.routes}
     if config.subnet_prefix is not None:
         extra["subnet_prefix"] = config.subnet_prefix
     if config.mesh_mtu:
         extra["mesh_mtu"] = config.mesh_mtu
     raft_id = raft_id_of(certificates.key_digest(certificates.public_key(manager_key)))
-    block = layout.block_of(addresses.advertised)
-    if config.backup is not None:
-        _restore(paths, settings, block, config.backup, config.availability)
+    if config.backup is not None and database is not None:
+        _restore(paths, settings, database, config.backup, config.availability)
     write_manager(paths, layout.manager_config(paths, settings, raft_id, extra, block))
+
+
+class _Ranges(NamedTuple):
+    pools: tuple[str, ...]
+    egress_subnet: str = ""
+    routes: str = ""
+
+
+def _select_ranges(
+    paths: Layout, config: BootstrapConfig, restored: Database | None, warn: Warn
+) -> _Ranges:
+    """Keep a new cluster's routes out of this machine's networks. Raises OperationError."""
+    if not paths.is_real:
+        return _Ranges(config.address_pools)
+    used, address_pools = pools.read_used_networks(), config.address_pools
+    if restored is not None:
+        if change := pools.adapt_restored_ingress(restored.tables, used):
+            warn(change)
+        egress = pools.select_egress_subnet(used, list_cluster_ranges(restored.tables))
+        return _Ranges((), egress)
+    prefix = config.subnet_prefix or DEFAULT_SUBNET_PREFIX
+    if not address_pools and (address_pools := pools.select_pools(used, prefix)):
+        warn(
+            f"the default address pool, {DEFAULT_ADDRESS_POOLS[0]}, overlaps this machine's "
+            f"networks; using {address_pools[0]} instead"
+        )
+    # The allocator avoids the egress subnet, but a small pool cannot spare it.
+    small_pools = (pool for pool in map(IPv4Network, address_pools) if pool.prefixlen > 16)
+    egress = pools.select_egress_subnet(used, small_pools)
+    routes = format_routes((*used, IPv4Network(egress)))
+    pools.check_new_cluster(address_pools, prefix, routes, used)
+    return _Ranges(address_pools, egress, routes)
 
 
 def _restore(
     paths: Layout,
     settings: NodeSettings,
-    block: int,
+    database: Database,
     backup: ClusterBackup,
     availability: Availability,
 ) -> None:
-    """Restore a backup as the manager's database, adding this node so that services can start."""
+    """Write a restored database for the manager, adding this node so that services can start."""
     now_ns = time.time_ns()
-    database = build_database(backup, ClusterId(settings.cluster_id), block, now_ns)
     (cluster,) = database.tables.all(Cluster)
     database.tables.put(replace(cluster, mesh_mtu=settings.mesh_mtu))
     previous = backup.database.tables.named(Node, settings.name)
@@ -205,11 +236,7 @@ def setup_docker(warn: Warn) -> None:
 def _write_worker(paths: Layout, settings: NodeSettings, warn: Warn) -> None:
     if settings.docker:
         setup_docker(warn)
-    netproxy = layout.netproxy_config(paths, settings)
-    # The choice is stored, so that later changes to the host never renumber the network.
-    if (egress_subnet := pools.free_egress_subnet(pools.used_networks())) != DEFAULT_EGRESS_SUBNET:
-        netproxy["egress-subnet"] = egress_subnet
-    host.write(paths.config_file(NETPROXY), netproxy)
+    host.write(paths.config_file(NETPROXY), layout.netproxy_config(paths, settings))
     host.write(paths.config_file(AGENT), layout.agent_config(paths, settings))
 
 
@@ -236,7 +263,7 @@ def join_cluster(  # noqa: PLR0913 - the node's settings
         CallError: The manager rejected the request.
     """
     plane = _select_plane(paths)
-    ports = check_join(paths, target, name, addresses, warn)
+    ports, egress_subnet = check_join(paths, target, name, addresses, warn)
     host.create_directories(paths)
     key_path = paths.agent_identity / "key.pem"
     if not key_path.exists():
@@ -262,6 +289,7 @@ def join_cluster(  # noqa: PLR0913 - the node's settings
         docker=host.docker_address() if paths.is_real else "",
         mesh_mtu=response.mesh_mtu,
         ports=ports,
+        egress_subnet=egress_subnet,
     )
     _write_worker(paths, settings, warn)
     return response.is_manager

@@ -1,82 +1,154 @@
-"""Choose address ranges for a new cluster or node that do not overlap the host's networks.
+"""Selects and checks the ranges that a new node routes: the ingress network and the egress subnet.
 
-Every node has a route to the entire ingress network. If its name server or gateway were in that
-range, the node would lose access to it on startup.
+`skep init`, with or without a backup, and `skep join` call these functions before they write
+anything. See `skep.domain.host_networks` for the rules.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable
-from ipaddress import IPv4Network, collapse_addresses
+import contextlib
+import http.client
+import json
+import socket
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Network
 
-from skep.domain.host_networks import DEFAULT_EGRESS_SUBNET
-from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
+from skep.domain.base import NetworkId
+from skep.domain.host_networks import describe_overlaps, format_routes, iter_spare_subnets
+from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster
+from skep.errors import ErrorKind, OperationError
+from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.allocator.core import ingress
+from skep.manager.orchestration.allocator.core.networks import find_ingress_network, new_ingress
+from skep.nodesetup import host
 from skep.runtime import hostnet
 
-# Private ranges. Docker's bridge networks start at 172.17.0.0.
-_FALLBACK_POOLS = ("172.20.0.0/14", "192.168.0.0/16")
-# These overlap no default pool, nor 172.25 and 172.28, which many Compose files specify. The last
-# range is reserved for benchmarks (RFC 2544), and is not routed on the internet.
-_EGRESS_SUBNETS = (
-    DEFAULT_EGRESS_SUBNET,
-    *(f"172.{second}.0.0/16" for second in (27, 26, 24, 30)),
-    "198.19.0.0/16",
-)
-ROUTE_DEADLINE_S = 3.0
-POLL_INTERVAL_S = 0.05
+UsedNetworks = Mapping[IPv4Network, str]
+"""The ranges that a machine uses, each with a description."""
+
+# 4,093 tasks on one node. Smaller subnets fit between the routes of a crowded machine.
+_EGRESS_PREFIXES = (20, 22)
+# Rare in stack files, and outside the default pool, so no network is likely to be in the way.
+_PREFERRED_EGRESS = IPv4Network("172.16.208.0/20")
+# systemd may have to start the engine first.
+DOCKER_TIMEOUT_S = 30.0
 
 
-def used_networks() -> list[IPv4Network]:
-    """Return this machine's addresses, routes, gateways and name servers. Raises OSError."""
-    return list(hostnet.list_used_networks(hostnet.read_routes()))
+def read_used_networks() -> UsedNetworks:
+    """Return everything that this machine uses, including idle networks. Raises OSError."""
+    return {**hostnet.list_used_networks(hostnet.read_routes()), **_read_docker_networks()}
 
 
-def find_overlaps() -> list[tuple[IPv4Network, IPv4Network]]:
-    """Return each cluster range that overlaps a host network, paired with that network.
+def _read_docker_networks() -> UsedNetworks:
+    """Return the engine's local networks, which have no routes until it has started."""
+    used = {}
+    connection = http.client.HTTPConnection("docker")
+    with (
+        contextlib.suppress(OSError, http.client.HTTPException, ValueError, LookupError, TypeError),
+        socket.socket(socket.AF_UNIX) as connection.sock,
+    ):
+        connection.sock.settimeout(DOCKER_TIMEOUT_S)
+        connection.sock.connect(str(host.DOCKER_SOCKET))
+        connection.request("GET", "/networks")
+        for network in json.load(connection.getresponse()):
+            # The host has no route to a Swarm's overlay networks.
+            for pool in network["IPAM"]["Config"] or () if network["Driver"] != "overlay" else ():
+                if ":" not in (subnet := pool.get("Subnet", ":")):
+                    name = f"Docker network {network['Name']} ({subnet})"
+                    used[IPv4Network(subnet, strict=False)] = name
+    return used
 
-    Waits briefly for the cluster's routes, which appear soon after the node is ready.
+
+def select_pools(used: UsedNetworks, subnet_prefix: int) -> tuple[str, ...]:
+    """Return an address pool that this machine does not use, or () if the default pools are free.
+
+    A machine that uses part of a range often reaches the rest through its default route, so the
+    pool keeps as much distance as possible.
+
+    Raises:
+        OperationError: No pool is free.
     """
-    deadline = time.monotonic() + ROUTE_DEADLINE_S
-    while not (ranges := _cluster_ranges()):
-        if time.monotonic() > deadline:
-            return []
-        time.sleep(POLL_INTERVAL_S)
-    used = list(collapse_addresses(used_networks()))
-    return [
-        (cluster_range, host_range)
-        for cluster_range in ranges
-        for host_range in used
-        if cluster_range.overlaps(host_range)
-    ]
+    if not any(describe_overlaps(IPv4Network(pool), used) for pool in DEFAULT_ADDRESS_POOLS):
+        return ()
+    for pool in iter_spare_subnets(used, lambda parent: (parent, parent + 1, parent + 3)):
+        if pool.prefixlen < subnet_prefix:
+            return (str(pool),)
+    raise _refusal(
+        f"Skep found no address pool for /{subnet_prefix} subnets that this machine does not use; "
+        "specify one with --default-addr-pool"
+    )
 
 
-def _cluster_ranges() -> list[IPv4Network]:
-    return [
-        route.destination
-        for route in hostnet.read_routes()
-        if route.interface in hostnet.SKEP_INTERFACES and not route.is_local
-    ]
+def select_egress_subnet(used: Iterable[IPv4Network], in_cluster: Iterable[IPv4Network]) -> str:
+    """Return an egress subnet that overlaps neither this machine's nor the cluster's ranges.
 
-
-def free_egress_subnet(used: Iterable[IPv4Network]) -> str:
-    """Return an egress subnet that overlaps no network in use, or else the default one."""
-    taken = list(used)
-    free = (s for s in _EGRESS_SUBNETS if not any(map(IPv4Network(s).overlaps, taken)))
-    return next(free, DEFAULT_EGRESS_SUBNET)
-
-
-def free_pools(used: Iterable[IPv4Network], subnet_prefix: int) -> tuple[str, ...]:
-    """Return address pools that fit subnets of this size and do not overlap any network in use.
-
-    An empty result selects the default pools. This happens if they are free, or if no free pool
-    exists.
+    Raises:
+        OperationError: No subnet is free.
     """
-    taken = list(used)
-    for pools in (DEFAULT_ADDRESS_POOLS, *((pool,) for pool in _FALLBACK_POOLS)):
-        ranges = [IPv4Network(pool) for pool in pools]
-        if any(candidate.prefixlen > subnet_prefix for candidate in ranges):
-            continue
-        if not any(candidate.overlaps(network) for candidate in ranges for network in taken):
-            return () if pools == DEFAULT_ADDRESS_POOLS else pools
-    return ()
+    taken = (*used, *in_cluster)
+    if not any(map(_PREFERRED_EGRESS.overlaps, taken)):
+        return str(_PREFERRED_EGRESS)
+    for subnet in iter_spare_subnets(taken, lambda _: _EGRESS_PREFIXES):
+        return str(subnet)
+    raise _refusal(
+        "this machine and the cluster use all ranges from which Skep selects a subnet for the "
+        "outbound traffic of tasks; remove unused networks and routes from this machine"
+    )
+
+
+def check_ingress(subnets: Iterable[str], used: UsedNetworks, remedy: str) -> None:
+    """Raise OperationError if a route to the ingress network would hide a range in use."""
+    for subnet in subnets:
+        if overlaps := describe_overlaps(IPv4Network(subnet), used):
+            raise _refusal(
+                f"the cluster's ingress network ({subnet}) overlaps this machine's {overlaps}, "
+                f"which would become unreachable; {remedy}"
+            )
+
+
+def describe_join_remedy(spare_subnet: str) -> str:
+    """Return the remedy for a joining machine, given a subnet that is free everywhere, or ""."""
+    if not spare_subnet:
+        return "move that network, or move the cluster's: see 'skep cluster update --help'"
+    return (
+        f"run 'skep cluster update --ingress-subnet {spare_subnet}' on a manager, which briefly "
+        "interrupts published ports, and then join again"
+    )
+
+
+def check_new_cluster(
+    pools: tuple[str, ...], subnet_prefix: int, routes: str, used: UsedNetworks
+) -> None:
+    """Raise OperationError if the ingress network of a new cluster would overlap a range in use."""
+    cluster = Cluster(
+        id="", address_pools=pools, subnet_prefix=subnet_prefix, initial_routes=routes
+    )
+    subnet = new_ingress(Tables(), cluster, NetworkId("")).spec.subnet
+    remedy = "omit --default-addr-pool to let Skep select an unused pool"
+    check_ingress(filter(None, (subnet,)), used, remedy)
+
+
+def adapt_restored_ingress(tables: Tables, used: UsedNetworks) -> str:
+    """Move a restored ingress network if it overlaps a range in use, and describe the change.
+
+    Raises:
+        OperationError: No subnet is free.
+    """
+    network = find_ingress_network(tables)
+    if network is None or network.vni is None:
+        return ""
+    try:
+        check_ingress(network.subnets, used, "restore the backup on another machine")
+    except OperationError:
+        if not (subnet := ingress.find_spare_subnet(tables, network, format_routes(used))):
+            raise
+        tables.put(ingress.with_subnet(tables, network, subnet))
+        return (
+            f"the backup's ingress network ({', '.join(network.subnets)}) overlaps this machine's "
+            f"networks; using {subnet} instead"
+        )
+    return ""
+
+
+def _refusal(message: str) -> OperationError:
+    return OperationError(message, ErrorKind.REFUSED)

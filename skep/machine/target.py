@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from skep.discovery import layout
-from skep.domain.address import format_address
+from skep.domain.address import find_subnet, format_address
+from skep.domain.host_networks import SPARE_RANGES
 from skep.domain.messages.joining import JoinToken
 from skep.errors import ErrorKind, OperationError
+from skep.manager.orchestration.allocator.core.networks import INGRESS_SUBNET
+from skep.runtime.routes import find_source_address
 
 
 class JoinTarget(NamedTuple):
@@ -29,8 +33,26 @@ def connecting(target: JoinTarget) -> Iterator[None]:
         hint = "check that this is a manager's address and that its firewall allows this machine"
         if target.port != layout.PORTS.control:
             hint = f"managers usually listen on port {layout.PORTS.control}"
+        elif not isinstance(error, ConnectionRefusedError) and (own := _find_suspect(target.host)):
+            hint += (
+                f". If this machine's address, {own}, is in the cluster's ingress network, run "
+                "'skep cluster update --ingress-subnet auto' on a manager"
+            )
         raise OperationError(
             f"cannot connect to a manager at {format_address((target.host, target.port))}: "
             f"{error.strerror or error}; {hint}",
             ErrorKind.UNREACHABLE,
         ) from None
+
+
+def _find_suspect(manager: str) -> str:
+    """Return this machine's address if an ingress network commonly contains it, or else "".
+
+    A manager's responses to such an address would never leave its machine.
+    """
+    with contextlib.suppress(OSError):
+        own = find_source_address(manager)
+        ranges = (INGRESS_SUBNET, *itertools.chain(*SPARE_RANGES))
+        if ":" not in own and find_subnet(own, ranges):
+            return own
+    return ""

@@ -1,4 +1,4 @@
-"""Reads this machine's IPv4 addresses, routes and name servers.
+"""Reads this machine's IPv4 addresses, routes, name servers and container networks.
 
 Routes come from netlink, because /proc/net/route lists only the main table, and VPN clients such as
 Tailscale use other tables. All functions block, and use the calling thread's network namespace.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+import re
 import socket
 import struct
 import sys
@@ -23,13 +25,21 @@ ROUTES_LIMIT = 4096
 SHORTEST_PREFIX = 8
 # The second file lists the upstream servers if the first one only has the stub at 127.0.0.53.
 RESOLVERS = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
+# Podman and CNI plugins create a network's bridge only while a container is running on it.
+NETWORK_DIRECTORIES = ("/etc/containers/networks", "/etc/cni/net.d")
+PODMAN, PODMAN_DEFAULT_NETWORK = "/usr/bin/podman", IPv4Network("10.88.0.0/16")
+_SUBNET = re.compile(r'"subnet"\s*:\s*"([0-9./]+)"')
 # An earlier cluster may have left these behind.
 SKEP_INTERFACES = ("skep-ing", "skep-gw")
 
 # From linux/rtnetlink.h.
 _HEADER, _ROUTE, _ATTRIBUTE = map(struct.Struct, ("=IHHII", "=8BI", "=HH"))
-_NEW_ROUTE, _GET_ROUTE, _REQUEST, _DUMP = 24, 26, 0x1, 0x300
+_GET_ROUTE, _REQUEST, _DUMP = 26, 0x1, 0x300
 _UNICAST, _LOCAL = 1, 2
+_GET_ADDRESS, _GET_RULE, _LAST_CONTROL_MESSAGE = 22, 34, 15
+# The first fields of a rule are those of a route.
+_ADDRESS = struct.Struct("=4BI")
+_TO_TABLE, _MAIN_TABLE, _INVERTED = 1, 254, 0x2
 _DESTINATION, _INTERFACE, _GATEWAY = 1, 4, 5
 _TIMEOUT_S = 10.0
 
@@ -76,8 +86,15 @@ def list_addresses(routes: Iterable[Route]) -> list[str]:
 
 
 def list_used_networks(routes: Iterable[Route]) -> dict[IPv4Network, str]:
-    """Return the ranges that this machine uses apart from Skep, each with a description."""
+    """Return the ranges that this machine uses apart from Skep, each with a description.
+
+    This includes interfaces that are down, and container networks that have no interface now.
+    Raises OSError.
+    """
     used = {server: f"name server {server.network_address}" for server in _read_name_servers()}
+    used.update(_read_container_networks())
+    used.update(_read_rules())
+    used.update(_read_interface_networks())
     for route in routes:
         if route.interface in SKEP_INTERFACES:
             continue
@@ -105,37 +122,76 @@ def _read_name_servers() -> Iterator[IPv4Network]:
             yield from name_servers(path.read_text(errors="replace"))
 
 
+def _read_container_networks() -> Iterator[tuple[IPv4Network, str]]:
+    if os.path.exists(PODMAN):
+        yield PODMAN_DEFAULT_NETWORK, f"default Podman network ({PODMAN_DEFAULT_NETWORK})"
+    for directory in filter(os.path.isdir, NETWORK_DIRECTORIES):
+        for path in Path(directory).glob("*"):
+            with contextlib.suppress(OSError, ValueError):
+                for text in _SUBNET.findall(path.read_text()):
+                    yield IPv4Network(text, strict=False), f"container network {text} in {path}"
+
+
+def _read_rules() -> Iterator[tuple[IPv4Network, str]]:
+    """Yield the destinations that rules send to another table, which may have only a default."""
+    for message in _request(_GET_RULE, _DUMP, _ROUTE.pack(socket.AF_INET, *[0] * 8)):
+        _, prefix_length, _, _, table, _, _, action, flags = _ROUTE.unpack_from(message)
+        is_diverted = action == _TO_TABLE and table != _MAIN_TABLE and not flags & _INVERTED
+        if is_diverted and prefix_length >= SHORTEST_PREFIX:
+            destination = _parse_attributes(message, _ROUTE.size)[_DESTINATION]
+            network = IPv4Network((destination, prefix_length), strict=False)
+            yield network, f"routing rule for {network}"
+
+
+def _read_interface_networks() -> Iterator[tuple[IPv4Network, str]]:
+    """Yield the subnets of all addresses. An interface that is down has no route to its subnet."""
+    for message in _request(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
+        _, prefix_length, _, _, index = _ADDRESS.unpack_from(message)
+        with contextlib.suppress(KeyError, OSError):  # a deleted interface
+            name = socket.if_indextoname(index)
+            address = _parse_attributes(message, _ADDRESS.size)[_DESTINATION]
+            if name not in SKEP_INTERFACES and prefix_length >= SHORTEST_PREFIX:
+                network = IPv4Network((address, prefix_length), strict=False)
+                yield network, f"network {network} on {name}"
+
+
 def _query(flags: int, body: bytes) -> list[Route]:
+    return list(filter(None, map(_parse_route, _request(_GET_ROUTE, flags, body))))
+
+
+def _request(kind: int, flags: int, body: bytes) -> list[bytes]:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
         netlink.settimeout(_TIMEOUT_S)
-        netlink.send(
-            _HEADER.pack(_HEADER.size + len(body), _GET_ROUTE, _REQUEST | flags, 1, 0) + body
-        )
-        messages = itertools.islice(_receive(netlink), ROUTES_LIMIT if flags else 1)
-        return list(filter(None, map(_parse_route, messages)))
+        netlink.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body)
+        return list(itertools.islice(_receive(netlink), ROUTES_LIMIT if flags else 1))
 
 
 def _receive(netlink: socket.socket) -> Iterator[bytes]:
-    """Yield the route messages of a response."""
+    """Yield the messages of a response, until it ends or reports an error."""
     while True:
         data, offset = netlink.recv(1 << 16), 0
         while offset < len(data):
             length, kind, *_ = _HEADER.unpack_from(data, offset)
-            if kind != _NEW_ROUTE:
+            if kind <= _LAST_CONTROL_MESSAGE:
                 return
             yield data[offset + _HEADER.size : offset + length]
             offset += (length + 3) & ~3
+
+
+def _parse_attributes(message: bytes, offset: int) -> dict[int, bytes]:
+    values = {}
+    while offset < len(message):
+        length, number = _ATTRIBUTE.unpack_from(message, offset)
+        values[number] = message[offset + _ATTRIBUTE.size : offset + length]
+        offset += (length + 3) & ~3
+    return values
 
 
 def _parse_route(message: bytes) -> Route | None:
     _, prefix_length, *_, kind, _ = _ROUTE.unpack_from(message)
     if kind not in (_UNICAST, _LOCAL):
         return None
-    values, offset = {}, _ROUTE.size
-    while offset < len(message):
-        length, number = _ATTRIBUTE.unpack_from(message, offset)
-        values[number] = message[offset + _ATTRIBUTE.size : offset + length]
-        offset += (length + 3) & ~3
+    values = _parse_attributes(message, _ROUTE.size)
     interface = ""
     with contextlib.suppress(KeyError, OSError):  # a multipath route, or a deleted interface
         interface = socket.if_indextoname(int.from_bytes(values[_INTERFACE], sys.byteorder))

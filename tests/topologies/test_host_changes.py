@@ -69,7 +69,7 @@ def test_subnets_avoid_the_routes_of_all_nodes(topology: Topology) -> None:
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
     for machine in (m1, w1):
         machine.shell("rm -f /etc/resolv.conf")
-    on_m1 = ("10.255.7.0/24", "10.0.0.0/23", "172.29.3.0/24")
+    on_m1 = ("10.255.7.0/24", "10.0.0.0/23", "172.16.209.0/24")
     for route in (*on_m1, "0.0.0.0/1", "128.0.0.0/1"):
         m1.configure(f"ip route add {route} via {topology.client.address}")
     w1.configure("ip route add 10.0.2.0/24 dev eth0 table 52")
@@ -84,7 +84,7 @@ def test_subnets_avoid_the_routes_of_all_nodes(topology: Topology) -> None:
 
     assert subnet_of("ingress") == IPv4Network("10.1.0.0/16")
     assert subnet_of("app_default") == IPv4Network("10.0.3.0/24")
-    assert IPv4Address(interface_of(m1, "skep-gw")[0]) in IPv4Network("172.27.0.0/16")
+    assert IPv4Address(interface_of(m1, "skep-gw")[0]) in IPv4Network("10.79.240.0/20")
     assert "overlaps" not in m1.skep("network", "doctor")
 
     w1.configure("ip route add 10.0.3.128/25 dev eth0")

@@ -24,7 +24,7 @@ from skep.domain.messages.preflight import (
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.errors import CallError, Code, Rejected
 from skep.identity import certificates
-from skep.manager.api.preflight.core import plan, verdict
+from skep.manager.api.preflight.core import plan, ranges, verdict
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.raft.node import RaftNode
 from skep.manager.database.rpc.errors import failed_precondition
@@ -90,7 +90,7 @@ class Preflight:
             down_nodes=self._list_down_nodes(request.name),
         )
         if not request.token:
-            return codec.encode(response)
+            return codec.encode(ranges.with_ranges(response, view, request.routes))
         if self._running >= CONCURRENT_LIMIT:
             raise CallError(Code.RESOURCE_EXHAUSTED, "too many machines are joining")
         self._running += 1

@@ -29,8 +29,6 @@ class ManagerConfig:
     """Raft members with which a new database is initialized, including this manager."""
     listen: str = ""
     """IP address to bind instead of the advertised addresses, if set."""
-    also_listen: str = ""
-    """An IP address of the other family on which to serve the control API too, if set."""
     address_pools: tuple[str, ...] = ()
     default_engine: str = PROCESS
     subnet_prefix: int = DEFAULT_SUBNET_PREFIX

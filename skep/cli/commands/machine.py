@@ -35,11 +35,9 @@ from skep.domain.checks.service import check_address_pools
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.joining import AuthorityView, parse_token
 from skep.domain.rows.nodes import Availability, Node, NodeRole, OverlayPorts
-from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, DEFAULT_SUBNET_PREFIX
 from skep.errors import CallError, Code, Rejected
 from skep.machine import leaving, membership, mesh, readiness
-from skep.machine.pools import find_overlaps, free_pools, used_networks
-from skep.machine.preflight import repeated
+from skep.machine.preflight import own_address, repeated
 from skep.machine.target import JoinTarget
 from skep.manager.operations.recovery.core.database import ClusterBackup
 from skep.manager.orchestration.mesh import read_mesh_mtu
@@ -71,8 +69,6 @@ def init(options: InitOptions) -> None:
             )
         else:
             output.note("initializing a new cluster")
-            if not pools and restored is None and machine.is_real:
-                pools = _free_pools(options.default_addr_pool_mask_length)
             membership.init_cluster(
                 machine,
                 options.name or _hostname(),
@@ -105,6 +101,9 @@ def init(options: InitOptions) -> None:
         if options.node_timeout_s is not None:
             await cluster.update(node_timeout_s=options.node_timeout_s)
         token = await cluster.membership.join_token(NodeRole.WORKER)
+        address = _ip(node).strip("[]")
+        if warning := await asyncio.to_thread(own_address.try_join_address, token.token, address):
+            output.warn(warning)
         print(
             f"Cluster initialized: {node.name} ({_ip(node)}) is now a manager, and also runs tasks."
         )
@@ -169,21 +168,6 @@ def _external_address(mesh_mtu: int) -> str:
     """Return the address that selects the interface. Only a mesh can do without IPv4."""
     use_ipv6 = mesh_mtu and not host.has_route(host.EXTERNAL_ADDRESS)
     return host.EXTERNAL_ADDRESS_6 if use_ipv6 else host.EXTERNAL_ADDRESS
-
-
-def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
-    """Return address pools that do not overlap the host's networks.
-
-    The result is empty if the default pools can be used.
-    """
-    pools = free_pools(used_networks(), subnet_prefix or DEFAULT_SUBNET_PREFIX)
-    if pools:
-        default, alternatives = ", ".join(DEFAULT_ADDRESS_POOLS), ", ".join(pools)
-        output.note(
-            f"default address pool {default} overlaps this machine's network; using "
-            f"{alternatives} instead"
-        )
-    return pools
 
 
 def _load_backup(options: InitOptions) -> ClusterBackup | None:
@@ -303,20 +287,8 @@ def join(options: JoinOptions) -> None:
         node = _wait_until_ready(machine, "join", is_manager=is_manager)
         for problem in readiness.wait_for_paths(machine):
             output.warn(problem)
-    if machine.is_real:
-        _warn_of_overlaps()
     role = "a manager, and also runs tasks" if is_manager else "a worker"
     print(f"{node.name} ({_ip(node)}) joined the cluster as {role}.")
-
-
-def _warn_of_overlaps() -> None:
-    """Warn about cluster subnets that overlap this machine's networks."""
-    for cluster_subnet, host_subnet in find_overlaps():
-        output.note(
-            f"warning: service subnet {cluster_subnet} overlaps this machine's network "
-            f"{host_subnet}, so some addresses are unreachable from this machine; see 'Network "
-            "addresses' in /usr/share/doc/skep/operations.md"
-        )
 
 
 def _resolve_host(name: str) -> str:

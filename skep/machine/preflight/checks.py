@@ -11,6 +11,7 @@ from skep.client.adapters.join import call, fetch_join_credentials
 from skep.discovery.layout import Addresses, Layout
 from skep.domain.address import format_address, is_plain_ip
 from skep.domain.base import replace
+from skep.domain.host_networks import format_routes, parse_networks
 from skep.domain.messages.preflight import (
     CheckJoinRequest,
     CheckJoinResponse,
@@ -19,6 +20,7 @@ from skep.domain.messages.preflight import (
 from skep.domain.rows.nodes import OverlayPorts
 from skep.errors import CallError, Code
 from skep.identity import certificates
+from skep.machine import pools
 from skep.machine.preflight import local
 from skep.machine.preflight.local import NodePlan
 from skep.machine.target import JoinTarget, connecting
@@ -43,8 +45,11 @@ def check_init(paths: Layout, node: NodePlan, warn: Warn) -> None:
 
 def check_join(
     paths: Layout, target: JoinTarget, name: str, addresses: Addresses, warn: Warn
-) -> OverlayPorts:
-    """Check that this machine can join a cluster, and return the cluster's UDP ports.
+) -> tuple[OverlayPorts, str]:
+    """Check that this machine can join a cluster.
+
+    Returns:
+        The cluster's UDP ports, and the node's egress subnet.
 
     Raises:
         OperationError: The manager is unreachable, or this machine would be unusable as a node.
@@ -54,16 +59,20 @@ def check_join(
     key_path = paths.agent_identity / "key.pem"
     # After an interrupted join, the cluster may already know this machine by its key.
     key = key_path.read_bytes() if key_path.exists() else certificates.new_key()
+    used = pools.read_used_networks() if paths.is_real else {}
     request = CheckJoinRequest(
         public_key=certificates.public_key(key),
         name=name,
         address=addresses.data,
         advertised_address=addresses.advertised,
         mesh=addresses.location,
+        routes=format_routes(used),
     )
     manager = _Manager(target)
     plan = asyncio.run(manager.check(request))
     ports = OverlayPorts(plan.vxlan_port, plan.wireguard_port)
+    pools.check_ingress(plan.ingress_subnets, used, pools.describe_join_remedy(plan.spare_subnet))
+    egress_subnet = pools.select_egress_subnet(used, parse_networks(plan.cluster_ranges))
     if paths.is_real:
         node = NodePlan(addresses, plan.is_manager, mesh_mtu=plan.mesh_mtu, ports=ports)
         findings = local.check_machine(paths, node)
@@ -71,7 +80,7 @@ def check_join(
         connectivity = asyncio.run(check_connectivity(manager.check, request, plan, node))
         connectivity.warnings += findings.warnings
         _report(connectivity, warn)
-    return ports
+    return ports, egress_subnet
 
 
 class _Manager:

@@ -14,6 +14,7 @@ from skep.domain import mesh
 from skep.domain.address import DOCKER_PORT, IMAGES_PORT, WEB_UI_PORT, is_plain_ip
 from skep.domain.rows.nodes import OverlayPorts
 from skep.errors import Rejected
+from skep.machine.preflight.own_address import is_translated
 from skep.manager.api.preflight.core.verdict import Findings
 from skep.netproxy.kernel.adapters.requirements import find_mtu, find_support
 from skep.netproxy.kernel.links.core.overlay_plan import VXLAN_OVERHEAD
@@ -104,10 +105,13 @@ def _check_mtu(node: NodePlan, findings: Findings) -> None:
     if mtu >= required:
         return
     remedy = "raise it, or use another interface"
-    fitting = (mtu - required + node.mesh_mtu) // mesh.MTU_STEP * mesh.MTU_STEP
+    fitting = mesh.find_max_mtu(mtu, node.addresses.data)
     if node.mesh_mtu and fitting >= mesh.MIN_MTU:
-        action = "add" if node.is_first else "create the cluster with"
-        remedy = f"raise it, or {action} --mesh-mtu {fitting}"
+        flag = f"--mesh-mtu {fitting}"
+        action = (
+            f"add {flag}" if node.is_first else f"run 'skep cluster update {flag}' on a manager"
+        )
+        remedy = f"raise it, or {action}"
     findings.errors.append(
         f"the interface with the address {node.addresses.data} has an MTU of {mtu}, but this "
         f"cluster requires at least {required}; {remedy}"
@@ -128,8 +132,7 @@ def _check_tcp_ports(node: NodePlan, findings: Findings) -> None:
         (own, PORTS.netproxy_metrics, ""),
         (own, IMAGES_PORT, "cluster images, backups and volume moves"),
     ]
-    if node.is_manager:
-        listening = node.addresses.listening
+    for listening in _list_manager_hosts(node.addresses) if node.is_manager else ():
         ports += [(listening, p, "") for p in (PORTS.control, PORTS.raft, PORTS.manager_metrics)]
         ports += [
             (listening, DOCKER_PORT, "the Docker API"),
@@ -146,8 +149,15 @@ def _check_tcp_ports(node: NodePlan, findings: Findings) -> None:
                 f"{port}' lists",
                 is_error=not feature,
             )
-    if node.is_manager and not node.mesh_mtu and not findings.errors:
+    # Without a mesh, the manager's own agent connects to the advertised address.
+    must_work = not node.mesh_mtu or not is_translated(node.addresses.advertised)
+    if node.is_manager and must_work and not findings.errors:
         _check_own_manager(node.addresses, findings)
+
+
+def _list_manager_hosts(addresses: Addresses) -> tuple[str, ...]:
+    """Return the addresses that the manager will listen on."""
+    return (addresses.listening, *filter(is_local_address, addresses.also_listening))
 
 
 def _listen(address: str, port: int) -> socket.socket:
@@ -156,18 +166,24 @@ def _listen(address: str, port: int) -> socket.socket:
 
 
 def _check_own_manager(addresses: Addresses, findings: Findings) -> None:
-    """Without a mesh, a manager's own agent connects to the advertised address."""
+    """Try the advertised address, with a socket in place of the manager."""
     target = (addresses.advertised, PORTS.control)
+    is_behind_nat = is_translated(addresses.advertised)
     try:
-        with _listen(addresses.listening, PORTS.control) as server:
+        with _listen(addresses.listening if is_behind_nat else target[0], PORTS.control) as server:
             server.settimeout(HAIRPIN_TIMEOUT_S)
             with socket.create_connection(target, HAIRPIN_TIMEOUT_S):
                 server.accept()[0].close()
     except OSError as error:
+        remedy = "allow the port in this machine's firewall"
+        if is_behind_nat:
+            remedy = (
+                "check --advertise-addr, --listen-addr and the firewall. Behind NAT, use a mesh: "
+                f"skep init --mesh --public-addr {target[0]}"
+            )
         findings.errors.append(
             f"this machine cannot reach its own manager at {target[0]} on TCP port {target[1]} "
-            f"({error.strerror or error}); check --advertise-addr, --listen-addr and the firewall. "
-            "Behind NAT, use a mesh: skep init --mesh --public-addr IP"
+            f"({error.strerror or error}); {remedy}"
         )
 
 

@@ -27,8 +27,13 @@ def check_settings(
             "init --mesh --restore BACKUP'",
             ErrorKind.REFUSED,
         )
+    if mesh_mtu and mesh_mtu != netproxy.get("mesh-mtu"):
+        raise OperationError(
+            "this machine is already a node, and was set up with a different --mesh-mtu; to change "
+            f"it, run 'skep cluster update --mesh-mtu {mesh_mtu}'",
+            ErrorKind.REFUSED,
+        )
     for flag, requested, configured in (
-        ("--mesh-mtu", mesh_mtu, netproxy.get("mesh-mtu")),
         ("--wireguard-port", wireguard_port, netproxy.get("wireguard-port", WIREGUARD_PORT)),
         ("--public-addr", list(location.public_addresses), current.get("public_addresses")),
         ("--site", location.site, current.get("site")),

@@ -6,6 +6,9 @@ import pytest
 
 from skep.discovery import layout
 from skep.discovery.layout import Addresses, Layout, NodeSettings
+from skep.domain.base import NodeId, replace
+from skep.domain.mesh import MeshLocation
+from skep.domain.messages.endpoints import NodeEntry
 from skep.errors import OperationError
 from skep.machine import mesh
 from skep.machine.remote.cloudinit import user_data
@@ -18,8 +21,29 @@ def test_manager_advertises_its_public_address_and_binds_its_private_address() -
     addresses = mesh.with_location(local, LOCATION, has_advertise_flag=False)
     settings = NodeSettings("m1", "m1", "c", addresses, (), "kernel", mesh_mtu=1360)
     config = layout.manager_config(Layout(), settings, 1, {})
-    assert (config["control"], config["also_listen"]) == ("203.0.113.7:7410", "2001:db8::7")
+    assert config["control"] == "203.0.113.7:7410"
+    assert config["also_listen"] == ("203.0.113.7", "2001:db8::7")
     assert layout.local_control_address(config) == "10.0.0.4:7410"
+
+
+@pytest.mark.parametrize(
+    ("listening", "others"),
+    [
+        ("203.0.113.7", ("2001:db8::7",)),
+        ("0.0.0.0", ("2001:db8::7",)),
+        ("2001:db8::7", ("0.0.0.0",)),
+        ("::", ()),
+    ],
+)
+def test_manager_binds_no_address_twice(listening: str, others: tuple[str, ...]) -> None:
+    addresses = Addresses("203.0.113.7", listening, listening, LOCATION.public_addresses)
+    assert addresses.also_listening == others
+
+
+def test_private_address_does_not_identify_a_node_of_a_mesh() -> None:
+    entry = NodeEntry(node_id=NodeId("w1"), address="192.168.1.10", ingress_address="10.255.0.3")
+    assert entry.unique_addresses == ("192.168.1.10", "10.255.0.3")
+    assert replace(entry, mesh=MeshLocation()).unique_addresses == ("10.255.0.3",)
 
 
 def test_cloud_init_passes_the_location_to_join() -> None:

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from skep.domain.host_networks import parse_networks
+from skep.errors import OperationError
 from skep.machine import pools
-from skep.machine.pools import free_egress_subnet, free_pools
 from skep.runtime import hostnet
 from skep.runtime.hostnet import Route, name_servers
 
@@ -24,33 +25,37 @@ ROUTES = [
 
 @pytest.fixture
 def resolver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(hostnet, "read_routes", lambda: ROUTES)
+    for name in ("_read_rules", "_read_interface_networks"):
+        monkeypatch.setattr(hostnet, name, tuple)
+    monkeypatch.setattr(hostnet, "NETWORK_DIRECTORIES", (tmp_path,))
+    monkeypatch.setattr(hostnet, "PODMAN", tmp_path / "podman")
     monkeypatch.setattr(hostnet, "RESOLVERS", (tmp_path / "resolv.conf",))
     return tmp_path / "resolv.conf"
 
 
 @pytest.mark.usefixtures("resolver")
 def test_routes_and_gateways_are_in_use_but_default_routes_are_not() -> None:
-    assert list(map(str, pools.used_networks())) == ["10.1.2.1/32", "10.1.2.0/24"]
+    assert list(map(str, hostnet.list_used_networks(ROUTES))) == ["10.1.2.1/32", "10.1.2.0/24"]
 
 
-def test_joining_machine_detects_overlap_with_cluster_pools(resolver: Path) -> None:
-    assert pools.find_overlaps() == []
-    resolver.write_text("nameserver 10.255.255.53\n")
-    expected = (IPv4Network("10.255.0.0/16"), IPv4Network("10.255.255.53/32"))
-    assert pools.find_overlaps() == [expected]
+def test_conflict_names_an_idle_podman_network(resolver: Path) -> None:
+    pools.check_ingress(["10.255.0.0/16"], hostnet.list_used_networks(ROUTES), "")
+    resolver.with_name("db.json").write_text('{"subnets": [{"subnet": "10.255.4.0/24"}]}')
+    with pytest.raises(OperationError, match=r"network 10.255.4.0/24 in .*db.json.*; move it"):
+        pools.check_ingress(["10.255.0.0/16"], hostnet.list_used_networks(ROUTES), "move it")
 
 
 @pytest.mark.parametrize(
-    ("used", "subnet"),
+    ("used", "in_cluster", "subnet"),
     [
-        ("10.0.0.0/8", "172.29.0.0/16"),
-        ("172.29.4.0/24", "172.27.0.0/16"),
-        ("172.16.0.0/12", "198.19.0.0/16"),
+        ("10.0.0.0/8", "", "172.16.208.0/20"),
+        ("172.16.0.0/12", "", "10.79.240.0/20"),
+        ("172.16.0.0/12", "10.79.0.0/16", "10.78.240.0/20"),
+        ("10.0.0.0/8 172.16.0.0/12", "", "198.19.240.0/20"),
     ],
 )
-def test_egress_subnet_avoids_networks_in_use(used: str, subnet: str) -> None:
-    assert free_egress_subnet([IPv4Network(used)]) == subnet
+def test_egress_subnet_avoids_networks_in_use(used: str, in_cluster: str, subnet: str) -> None:
+    assert pools.select_egress_subnet(parse_networks(used), parse_networks(in_cluster)) == subnet
 
 
 def test_name_servers_are_in_use() -> None:
@@ -59,19 +64,25 @@ def test_name_servers_are_in_use() -> None:
 
 
 @pytest.mark.parametrize(
-    ("used", "prefix", "pools"),
+    ("used", "selected"),
     [
-        ((), 24, ()),
-        (("192.0.2.0/24", "172.17.0.0/16"), 24, ()),
-        (("10.255.255.53/32",), 24, ("172.20.0.0/14",)),
-        (("10.255.255.53/32",), 15, ("172.20.0.0/14",)),
-        (("10.0.0.0/8", "172.16.0.0/12"), 24, ("192.168.0.0/16",)),
-        # No pool is free, or none is large enough for one network, so the user has to choose.
-        (("10.0.0.0/8", "172.16.0.0/12", "192.168.1.0/24"), 24, ()),
-        (("10.1.2.3/32",), 12, ()),
+        ("", ()),
+        ("192.0.2.0/24 172.17.0.0/16", ()),
+        ("10.255.255.53/32", ("10.72.0.0/13",)),
+        ("10.73.0.0/24", ("10.56.0.0/13",)),
+        ("10.0.0.0/8", ("172.16.0.0/16",)),
+        ("10.0.0.0/8 172.16.0.0/24", ("172.16.128.0/17",)),
+        ("10.0.0.0/8 172.16.0.0/16", ("172.24.0.0/14",)),
+        ("10.0.0.0/8 172.16.0.0/12", ("198.18.0.0/15",)),
     ],
 )
-def test_pools_avoid_networks_in_use(
-    used: tuple[str, ...], prefix: int, pools: tuple[str, ...]
-) -> None:
-    assert free_pools(map(IPv4Network, used), prefix) == pools
+def test_pools_avoid_networks_in_use(used: str, selected: tuple[str, ...]) -> None:
+    assert pools.select_pools(dict.fromkeys(parse_networks(used), "a route"), 24) == selected
+
+
+def test_machine_without_a_free_range_is_rejected() -> None:
+    used = dict.fromkeys(parse_networks("10.0.0.0/8 172.16.0.0/12 198.18.0.0/15"), "a route")
+    with pytest.raises(OperationError, match="--default-addr-pool"):
+        pools.select_pools(used, 24)
+    with pytest.raises(OperationError, match="outbound traffic"):
+        pools.select_egress_subnet(used, ())

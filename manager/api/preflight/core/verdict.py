@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from skep.domain import mesh
 from skep.domain.address import CONTROL_PORT, RAFT_PORT, is_plain_ip
 from skep.domain.messages.preflight import (
     ExchangeResult,
@@ -216,7 +217,11 @@ def _evaluate_size(
         return
     remedy = "lower the MTU of the machines' interfaces to that of the path"
     if subject.is_mesh:
-        remedy = "use a connection with a larger MTU, or a cluster with a smaller --mesh-mtu"
+        remedy = (
+            "use a connection with a larger MTU, or run 'skep cluster update --mesh-mtu "
+            f"{mesh.SAFE_MTU if subject.full_size_bytes > mesh.MIN_PATH_MTU else mesh.MIN_MTU}' "
+            "on a manager"
+        )
     findings.add(
         f"small packets from {subject.label} reach {format_names(c.peer_name for c in failed)}, "
         f"but packets of {subject.full_size_bytes} bytes do not, so large transfers between tasks "
