@@ -126,6 +126,7 @@ SCENARIOS = {
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
     "brief-engine-outages": "tests.sim.scenarios.engine_outages:brief_engine_outages",
     "lasting-engine-outages": "tests.sim.scenarios.engine_outages:lasting_engine_outages",
+    "renumbering": "tests.sim.scenarios.renumbering:renumbering",
     "failing-relays": "tests.sim.scenarios.relays:failing_relays",
     "preflight": "tests.sim.scenarios.preflight:preflight",
     "host-drift": "tests.sim.scenarios.host_drift:host_drift",

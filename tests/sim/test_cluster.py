@@ -245,6 +245,7 @@ STEPS = (
     "failing-relays",
     "brief-engine-outages",
     "lasting-engine-outages",
+    "renumbering",
     "preflight",
     "standby",
     "one-off-runs",
