@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Iterator
 
@@ -32,18 +33,22 @@ def list_statuses(net: Net) -> set[str]:
 
 def test_partition_from_the_manager_moves_no_task(four: Net) -> None:
     name = four.peers("web", replicas=8, publish=[ingress(four.port())])
-    before = four.pids(name)
+    before, port = four.pids(name), four.port()
+    single = four.peers("single", node="w1", publish=[ingress(port)])
     four.partition("m1", *LOST)
     eventually(lambda: list_statuses(four) == {"down"}, WITHIN_S)
     eventually(lambda: "paced" in four.cluster.skep("service", "ls"), WITHIN_S)
     assert "paced" in four.cluster.run("service", "why", name).stdout
     assert "replacements are paced" in four.cluster.run("node", "ls").stderr
     eventually(lambda: has_been_down_for(four, 24.0), WITHIN_S, "the partition has lasted 30 s")
+    # The only task of this service is on a node that is down, but is still running.
+    with socket.create_connection((four.addresses["w4"], port), timeout=WITHIN_S) as connection:
+        assert connection.recv(1)
     four.heal("m1")
     eventually(lambda: four.sdk.services.get(name).is_converged, WITHIN_S)
     assert four.pids(name) == before
     assert len(four.cluster.tasks(name)) == 8
-    four.remove(name)
+    four.remove(name, single)
 
 
 def has_been_down_for(net: Net, duration_s: float) -> bool:
@@ -56,6 +61,6 @@ def test_real_loss_is_repaired(four: Net) -> None:
     for node in LOST:
         four.power_off(node)
     eventually(lambda: list_statuses(four) == {"down"}, WITHIN_S)
-    eventually(lambda: four.nodes_of(name) == {"w4"}, WITHIN_S)
     eventually(lambda: four.sdk.services.get(name).is_converged, REPAIRED_WITHIN_S)
     assert four.sdk.services.get(name).running == 4
+    assert four.nodes_of(name) == {"w4"}

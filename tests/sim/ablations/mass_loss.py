@@ -8,6 +8,7 @@ from skep.domain import mass_loss
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.updates import UpdateStatus
 from skep.manager.orchestration.dispatcher.core.liveness import Liveness
+from skep.manager.orchestration.endpoints.core import projection
 from skep.manager.orchestration.orchestrator.core import eviction, pacing, progress, rollout
 from skep.manager.orchestration.orchestrator.core.slots import Slot
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
@@ -45,7 +46,14 @@ def _count_wait_toward_deadline(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(progress, "_deadline_ns", unpaced)
 
 
+def _drop_lost_backends(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(projection, "_with_last_resort", lambda service, tasks, nodes: tasks)
+
+
 MASS_LOSS = {
+    "paced tasks are backends of last resort": Ablation(
+        _drop_lost_backends, "mass-partition", range(1), ("has no backends",)
+    ),
     "replacements are paced": Ablation(
         _replace_at_once, "mass-partition", range(1), ("does not report the pacing",)
     ),

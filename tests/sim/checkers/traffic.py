@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from skep.domain.base import NetworkId, TaskId
+from skep.domain.base import NetworkId, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import is_serving
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -88,6 +89,9 @@ class TrafficChecker:
                     for vip in row.vips:
                         # The address may have belonged to a task before.
                         self._left_places.pop((vip.network_id, vip.address), None)
+                case Node():
+                    for task in tables.tasks_of_node(row.id):
+                        self._track_task(task.id, tables, now, version)
                 case Network(vni=int(vni)):
                     self._vnis[vni] = row.id
 
@@ -95,6 +99,10 @@ class TrafficChecker:
         task = tables.get(Task, task_id)
         service = tables.get(Service, task.service_id) if task is not None else None
         is_open = service is not None and not service.is_removing
+        node = tables.get(Node, task.node_id or "") if task is not None else None
+        if task is not None and node is not None and node.paces_replacements:
+            # It is a backend of last resort.
+            task = replace(task, lost_at_ns=None)
         if task is not None and is_serving(task) and is_withheld(tables, task):
             left = self._left.setdefault(task_id, Departure(task_id, now, version))
             self._left_places |= dict.fromkeys(_places(task.attachments), left)

@@ -48,6 +48,9 @@ async def mass_partition(world: World) -> None:
         await asyncio.sleep(CUT_S / 2)
         if not any(problem.text == PACED for problem in _view(cluster, "web").problems):
             raise Violation("the status of web does not report the pacing")
+        (survivor,) = (worker for worker in cluster.workers if worker not in lost)
+        if sum(bool(port.backends) for port in survivor.kernel.plan.ports) != SINGLES + 1:
+            raise Violation("a service that is still running has no backends")
         if rng.random() < 0.5:
             _restart_leader(cluster)
         await asyncio.sleep(CUT_S / 2)

@@ -102,12 +102,14 @@ class EndpointFeed:
         self._index = EndpointIndex()
         self._node_networks = NodeNetworks()
         self._down_nodes: set[NodeId] = set()
+        self._mass_lost: set[NodeId] = set()
         self._predecessors: dict[ServiceId, Service] = {}
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
         self.version = self.last_change = self._floor = version
         self._down_nodes = {row.id for row in view.all(Node) if row.state is NodeState.DOWN}
+        self._mass_lost = {row.id for row in view.all(Node) if row.paces_replacements}
         self._predecessors = {row.id: row for row in view.all(Service) if row.handover}
         self._services = _Entries((row.id, self._project(view, row)) for row in view.all(Service))
         self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
@@ -165,9 +167,11 @@ class EndpointFeed:
                     # Hostnames may contain the node's name.
                     affected = (s.id for s in view.all(Service) if _has_templated_hostname(s))
                 is_down = node is not None and node.state is NodeState.DOWN
-                if is_down != (node_id in self._down_nodes):
-                    self._down_nodes ^= {node_id}
-                    affected = (*affected, *(t.service_id for t in view.tasks_of_node(node_id)))
+                is_paced = node is not None and node.paces_replacements
+                for nodes, is_member in ((self._down_nodes, is_down), (self._mass_lost, is_paced)):
+                    if is_member != (node_id in nodes):
+                        nodes.symmetric_difference_update((node_id,))
+                        affected = (*affected, *(t.service_id for t in view.tasks_of_node(node_id)))
             case Network(id=network_id, name=name):
                 network = view.get(Network, network_id)
                 entry = None if network is None else _project_network(view, network)
@@ -187,7 +191,7 @@ class EndpointFeed:
         return [row.id for name in names if (row := view.named(Service, name))]
 
     def _project(self, view: View, service: Service) -> ServiceEndpoints | None:
-        projected = _project(view, service, self._down_nodes)
+        projected = _project(view, service, self._down_nodes, self._mass_lost)
         if projected is None or not self._predecessors:
             return projected
         return with_handovers(view, projected, service, self._predecessors.values())
@@ -328,7 +332,9 @@ def _project_network(view: View, network: Network) -> NetworkEntry | None:
     return project_network(network, mesh_mtu=read_mesh_mtu(view))
 
 
-def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEndpoints | None:
+def _project(
+    view: View, service: Service, down_nodes: Set[NodeId], mass_lost: Set[NodeId]
+) -> ServiceEndpoints | None:
     tasks, attachments = (
         view.tasks_of_service(service.id, include_extra=True),
         _network_attachments(view, service),
@@ -340,6 +346,7 @@ def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEn
         account=find_account(view, service),
         hostname_of=hostname_of,
         down_nodes=down_nodes,
+        mass_lost_nodes=mass_lost,
     )
     projected = project_service(service, tasks, attachments, context)
     return projected and with_sleep(projected, service)

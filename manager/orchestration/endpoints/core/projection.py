@@ -19,6 +19,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import DOCKER
+from skep.domain.storage import has_writable_storage
 from skep.manager.orchestration.endpoints.core.canary import divide_traffic
 from skep.manager.orchestration.endpoints.core.name_ranks import is_member, rank_tasks
 
@@ -34,6 +35,7 @@ class ServiceContext:
     hostname_of: Callable[[Task], str] = lambda task: ""
     """Returns the container hostname of a task."""
     down_nodes: Set[NodeId] = frozenset()
+    mass_lost_nodes: Set[NodeId] = frozenset()
 
 
 def project_service(
@@ -68,6 +70,7 @@ def project_service(
             is_removing=True,
             budget_group=group,
         )
+    placed = _with_last_resort(service, placed, context.mass_lost_nodes)
     withheld, split = divide_traffic(service, placed, is_routed=bool(routing.ports))
     unnamed: tuple[Endpoint, ...] = ()
     if withheld:
@@ -98,6 +101,24 @@ def project_service(
         budget_group=group,
         account=context.account if routing.labels else "",
     )
+
+
+def _with_last_resort(service: Service, tasks: list[Task], mass_lost: Set[NodeId]) -> list[Task]:
+    """Treat the tasks of a mass loss as serving if no other task is.
+
+    Their nodes may only be cut off from the managers. A writer is excluded once it may have a
+    running successor.
+    """
+    if not mass_lost or any(map(is_serving, tasks)):
+        return tasks
+    if has_writable_storage(service.spec, tasks) and any(t.lost_at_ns is None for t in tasks):
+        return tasks
+    return [
+        restored
+        if t.node_id in mass_lost and is_serving(restored := replace(t, lost_at_ns=None))
+        else t
+        for t in tasks
+    ]
 
 
 def _project_others(
