@@ -235,6 +235,9 @@ class DataChecker:
             is_fenced |= created_at < self._services[old.task.service_id].unfenced_at
             if is_fenced or not was_lost:
                 return str(directory)
+        # A task that was lost before it started may start on its return, next to its replacement.
+        is_late = self._lost_at.get(new.machine, 0) >= self._created_at[new.task.id]
+        was_lost |= is_late and new.machine != old.machine
         is_same_slot = (new.task.service_id, new.task.slot) == (old.task.service_id, old.task.slot)
         is_stop_first = is_same_slot and orders == {UpdateOrder.STOP_FIRST}
         return "its stop-first slot" if is_stop_first and not was_lost else ""
