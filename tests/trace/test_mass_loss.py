@@ -12,6 +12,8 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import ServiceMode
 from skep.explain.mass_loss import PACED, list_mass_loss_warnings
+from skep.manager.controllers.notifications.core.conditions import State
+from skep.manager.controllers.notifications.core.infrastructure import observe_nodes
 from skep.manager.orchestration.dispatcher.core.nodes import set_state
 from skep.manager.orchestration.orchestrator.core import pacing
 from skep.manager.workloads.resources.core.status import service_view
@@ -87,6 +89,11 @@ def run_round(stage: Stage, after_s: float = 15.0) -> list[str]:
     return [row.name for row in rows if isinstance(row, Task)]
 
 
+def get_condition(stage: Stage) -> State:
+    conditions = observe_nodes(stage.store.tables, (), stage.store.wall_ns)
+    return next(condition.state for condition in conditions if condition.key == "mass-loss")
+
+
 def count_tasks(stage: Stage) -> int:
     return stage.store.tables.count(Task)
 
@@ -96,11 +103,13 @@ def test_everything_is_replaced_within_three_minutes(stage: Stage) -> None:
     lose(stage, "n1", "n2", "n3")
     assert [p.text for p in service_view(stage.store.tables, stage.service()).problems] == [PACED]
     assert "n1, n2, n3" in list_mass_loss_warnings(stage.store.tables.all(Node))[0]
+    assert get_condition(stage) is State.FAILING
     released = [len(run_round(stage, 15.0 if number else 3.0)) for number in range(12)]
     assert released == [0, 0, 0, 0, 4, 4, 4, 4, 4, 4, 3, 3]
     assert service_view(stage.store.tables, stage.service()).is_converged
     run_round(stage)
     assert not list_mass_loss_warnings(stage.store.tables.all(Node))
+    assert get_condition(stage) is State.HEALTHY
 
 
 def test_pacing_ends_when_most_nodes_have_returned(stage: Stage) -> None:

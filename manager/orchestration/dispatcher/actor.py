@@ -62,6 +62,7 @@ from skep.manager.orchestration.dispatcher.core.nodes import (
     ManagerRow,
     changes_members,
     directive_for,
+    nodes_fetching_with,
     nodes_with_new_directive,
     record_managers,
     record_volume_deletion,
@@ -470,10 +471,15 @@ class Dispatcher(Actor[Tick]):
                     self._node_changed(node, change.old)
                 case Volume() as volume:
                     self._volume_changed(volume, change.old)
-                case Registry():
-                    # A task may be waiting for these credentials.
-                    for session in self._sessions.values():
-                        session.changed()
+                case Registry(name=name):
+                    self._credentials_changed(name)
+
+    def _credentials_changed(self, name: str) -> None:
+        """Send registry credentials to the tasks and image copies that may be waiting for them."""
+        for session in self._sessions.values():
+            session.changed()
+        for node_id in nodes_fetching_with(self._store.tables, name):
+            self._send_directive(node_id)
 
     def _volume_changed(self, volume: Volume, old: Object | None) -> None:
         before = old.copies if isinstance(old, Volume) else ()

@@ -201,7 +201,7 @@ def nodes_with_new_directive(
     changes: Sequence[Change], nodes: Iterable[NodeId]
 ) -> tuple[NodeId, ...]:
     """Return the subset of `nodes` that need a new directive after these changes."""
-    if any(isinstance(change.row, Authority | Registry | StoragePool) for change in changes):
+    if any(isinstance(change.row, Authority | StoragePool) for change in changes):
         return tuple(nodes)
     changed = {
         change.row.id: None
@@ -218,6 +218,12 @@ def nodes_with_new_directive(
             changed.update(dict.fromkeys(sorted(copy[0] for copy in before ^ after)))
     present = set(nodes)
     return tuple(node_id for node_id in changed if node_id in present)
+
+
+def nodes_fetching_with(view: View, credentials_name: str) -> list[NodeId]:
+    """Return the nodes that have these registry credentials in their directives."""
+    images = (row for row in view.all(CachedImage) if row.credentials_name == credentials_name)
+    return sorted({copy.node_id for row in images for copy in row.copies if not copy.is_complete})
 
 
 def _copies_of(image: Any) -> set[tuple[NodeId, object]]:

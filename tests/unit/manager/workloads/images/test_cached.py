@@ -12,7 +12,7 @@ from skep.domain.rows.images import CachedImage, CachedImageStatus
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Registry, Service
 from skep.domain.spec.service import Placement, ServiceSpec
-from skep.manager.orchestration.dispatcher.core.nodes import directive_for
+from skep.manager.orchestration.dispatcher.core.nodes import directive_for, nodes_fetching_with
 from skep.manager.workloads.images.core import cached
 from skep.manager.workloads.images.core.peers import may_read_pulled, pulled_sources
 from tests.unit.manager.api.control.memorystore import MemoryStore
@@ -137,6 +137,7 @@ def test_credentials_are_sent_only_while_a_copy_is_incomplete() -> None:
     assert incomplete is not None
     assert complete.cached_images[0].credentials is None
     assert incomplete.cached_images[0].credentials is not None
+    assert nodes_fetching_with(store.tables, LOGIN.name) == ["n1"]
 
 
 def test_copies_are_extended_for_a_new_architecture() -> None:
