@@ -102,8 +102,6 @@ class Deployment:
         try:
             yield
         finally:
-            for node in nodes:
-                node.reconnect()
             with ThreadPoolExecutor() as pool:
                 list(pool.map(Machine.boot, nodes))
 

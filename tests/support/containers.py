@@ -96,7 +96,11 @@ class ContainerCluster:
         return self.docker("exec", self.container(node), *words, check=check)
 
     def kill(self, *nodes: str) -> None:
-        """Kill nodes, as in a power failure."""
+        """Kill nodes, as in a power failure: their peers receive no FINs."""
+        for node in nodes:
+            pid = self.docker("inspect", "--format", "{{.State.Pid}}", self.container(node)).strip()
+            command = ("nsenter", f"--net=/proc/{pid}/ns/net", "ip", "link", "set", "eth0", "down")
+            subprocess.run(command, check=True)
         self.docker("kill", *map(self.container, nodes))
 
     def start(self, *nodes: str) -> None:

@@ -68,6 +68,7 @@ class HostResources:
         shims = {pid for pid, owner in self._docker.shims().items() if owner in self._owned(node)}
         # Kill the shims first, because Podman's would start cleaning up when their containers exit.
         pids = (*shims, *self._net.processes_of(node))
+        self._net.plug(node, connected=False)
         self._docker.kill()
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):

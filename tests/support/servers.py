@@ -85,6 +85,7 @@ class Machine:
 
     def boot(self) -> None:
         """Start Docker and any configured Skep daemons."""
+        self.reconnect()
         namespaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child")
         script = ("sh", "-ec", _BOOT, "sh", str(self._disk), self.name)
         self._unshare = subprocess.Popen(
@@ -121,11 +122,14 @@ class Machine:
         self.path(pid_file).unlink(missing_ok=True)
 
     def power_off(self) -> None:
-        """Kill all processes at once. Written data survives, even if it was not synced."""
+        """Kill all processes at once, silently. Written data survives, even if it is unsynced."""
         if self._unshare is not None:
+            self.disconnect()
             os.kill(self._init_pid, signal.SIGKILL)
             self._unshare.communicate(timeout=DEADLINE_S)
             self._unshare = None
+            # Closed sockets would retransmit their FINs.
+            subprocess.run((*self.enter_network, "ss", "--kill", "--tcp"), capture_output=True)
 
     def disconnect(self) -> None:
         """Unplug the network. Everything keeps running."""

@@ -62,18 +62,23 @@ class Machine(Host):
         self.nft("table inet power\ndelete table inet power")
 
     def power_off(self) -> None:
-        """Kill all processes, and stop responding to packets. The disk and interfaces remain."""
+        """Kill all processes, and drop all packets, in and out. The disk and interfaces remain."""
         if self._unshare is None:
             return
-        self.nft(
-            "table inet power { chain off { type filter hook prerouting priority -450; drop; }; }"
+        # The kernel closes the sockets of killed processes, and peers must not hear about that.
+        chains = (
+            f"chain {hook} {{ type filter hook {hook} priority -450; drop; }};"
+            for hook in ("prerouting", "postrouting")
         )
+        self.nft(f"table inet power {{ {' '.join(chains)} }}")
         self._remember_node_id()
         # A signal that interrupts the tests also reaches the machines.
         with contextlib.suppress(ProcessLookupError):
             os.kill(self._init_pid, signal.SIGKILL)
         self._unshare.communicate()
         self._unshare = None
+        # Closed sockets would retransmit their FINs after the next boot.
+        self.configure("ss --kill --tcp")
         for table in re.findall(r"^table \w+ skep\S*", self.configure("nft list tables"), re.M):
             self.nft(f"delete {table}")
         self.configure("for link in skep-ing skep-gw; do ip link delete $link || true; done")
