@@ -53,6 +53,8 @@ CONNECT_DEADLINE_S = 1.0
 # simultaneous connections, so with a fixed deadline every attempt would time out.
 EXTEND_DEADLINE_AFTER = 3
 MAX_CONNECT_DEADLINE_S = 4.0
+# On a slow path, the deadline is this many round trips: TCP, TLS and the stream need one each.
+CONNECT_ROUND_TRIPS = 5
 # A busy leader queues the worker and invites it later. If no invitation arrives within this time,
 # the worker registers anyway.
 INVITATION_TIMEOUT_S = 20.0
@@ -316,6 +318,9 @@ class SessionCore:
         self.period_s = 0.0
         self._heartbeat_number = 0
         self._missed = 0
+        self._heartbeat_at = 0.0
+        # The latest round-trip times of heartbeats. The lowest one excludes a busy leader's delay.
+        self._rtts_s: tuple[float, ...] = ()
         self._has_datagrams = False
         self._acked_datagram = 0
         self.is_invited = False  # Applies to this connection until its first heartbeat is due.
@@ -352,7 +357,7 @@ class SessionCore:
             case FrameReceived(_, message):
                 return self._handle_message(now, message)
             case DatagramAcknowledged(number):
-                return self._handle_datagram_ack(number)
+                return self._handle_datagram_ack(now, number)
             case Invited(address):
                 is_elsewhere = self.phase is Phase.CONNECTING and self.address != address
                 if not (self._can_wait or is_elsewhere):
@@ -433,7 +438,8 @@ class SessionCore:
         deadline_s = backoff_delay(
             self._failures - EXTEND_DEADLINE_AFTER, CONNECT_DEADLINE_S, MAX_CONNECT_DEADLINE_S
         )
-        deadline_s = max(deadline_s, min_deadline_s)
+        path_s = CONNECT_ROUND_TRIPS * min(self._rtts_s, default=0.0)
+        deadline_s = max(deadline_s, min_deadline_s, min(path_s, MAX_CONNECT_DEADLINE_S))
         connect = Connect(self.connection, self.address, deadline_s)
         return [connect, *self._set_timer(now + REGISTER_DEADLINE_S)]
 
@@ -491,7 +497,7 @@ class SessionCore:
             return self._retry(now, f"{self.address} sent a duplicate registration response")
         assert self.session_id is not None
         if message.heartbeat is not None:
-            self._missed = 0
+            self._record_ack(now)
             return [RecordHeartbeatAck(message.heartbeat.number)]
         if message.managers is not None:
             addresses = message.managers.addresses
@@ -535,12 +541,16 @@ class SessionCore:
             opened.append(UseDatagrams(response.session_id, response.heartbeat_key))
         return [*opened, *self._set_timer(now)]
 
-    def _handle_datagram_ack(self, number: int) -> list[SessionEffect]:
+    def _handle_datagram_ack(self, now: float, number: int) -> list[SessionEffect]:
         if self.phase is not Phase.IN_SESSION or number <= self._acked_datagram:
             return []
-        self._missed = 0
+        self._record_ack(now)
         is_first, self._acked_datagram = not self._acked_datagram, number
         return [RecordHeartbeatAck(number), *(self._standby() if is_first else ())]
+
+    def _record_ack(self, now: float) -> None:
+        self._missed = 0
+        self._rtts_s = (*self._rtts_s[-7:], now - self._heartbeat_at)
 
     def _standby(self) -> list[SessionEffect]:
         """Request standby connections if the cluster is large and datagram heartbeats work.
@@ -568,6 +578,7 @@ class SessionCore:
                 self._unresponsive = self.address
                 return self._retry(now, f"{self.address} missed {self._missed} heartbeats")
             case Phase.IN_SESSION:
+                self._heartbeat_at = now
                 return [*self._send_heartbeat(), *self._set_timer(now + self.period_s)]
             case _:
                 return []
