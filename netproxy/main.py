@@ -163,7 +163,7 @@ async def serve(options: Options) -> int:
         "follow", mailbox, lambda: EndpointWatcher(env, mailbox, identity, network, progress)
     )
     supervisor = Supervisor(env, "netproxy", (watcher,), on_failure)
-    metrics = Metrics(progress, relay, supervisor, plane.stats)
+    metrics = Metrics(progress, relay, supervisor, plane.stats, network.paths.list_measured)
     _serve_metrics(options, credentials, metrics)
     watch = telemetry.watch_loop(env, STALLS_PERIOD_S)
     router = await _serve_router(options, network, plane, metrics)
@@ -174,6 +174,7 @@ async def serve(options: Options) -> int:
     background = (
         env.spawn("audit", network.audit()),
         env.spawn("losses", network.dead_nodes.run()),
+        env.spawn("departures", network.departures.run()),
         env.spawn("paths", network.paths.run()),
     )
     handlers = _add_handlers(

@@ -24,6 +24,7 @@ from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.history import Subject
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.endpoint_watcher.actor import Progress
+from skep.netproxy.paths.core.tracker import Path
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.counts import LATENCY_BOUNDS_S
 from skep.netproxy.relay.core.pipe import CLIENT, SIDE_NAMES, TASK
@@ -37,7 +38,7 @@ class Metrics(Collector):
     """Prometheus collector for one netproxy.
 
     `stats` reads the kernel counters. `requests` returns the ingress router's last known request
-    counts.
+    counts, and `paths` the measured data paths with the names of their peers.
     """
 
     requests: Callable[[], Iterable[TrafficCount]] = tuple
@@ -48,7 +49,9 @@ class Metrics(Collector):
         relay: Relay,
         supervisor: Supervisor,
         stats: Callable[[], Stats] = Stats,
+        paths: Callable[[], Iterable[tuple[str, Path]]] = tuple,
     ) -> None:
+        self._list_paths = paths
         self._progress = progress
         self._relay = relay
         self._supervisor = supervisor
@@ -59,6 +62,22 @@ class Metrics(Collector):
         yield from self._traffic()
         yield from self._state()
         yield from self._process()
+        yield from self._paths()
+
+    def _paths(self) -> Iterator[Metric]:
+        labels = ("peer", "transport")
+        loss = GaugeMetricFamily(
+            "skep_netproxy_path_loss_ratio", "Share of recent probes that were lost.", labels=labels
+        )
+        rtt = GaugeMetricFamily(
+            "skep_netproxy_path_rtt_seconds", "Round-trip time to another node.", labels=labels
+        )
+        for name, path in self._list_paths():
+            key = name, path.target.key.transport.value
+            loss.add_metric(key, path.quality.loss)
+            if path.quality.rtt_s:
+                rtt.add_metric(key, path.quality.rtt_s)
+        yield from (loss, rtt)
 
     def _traffic(self) -> Iterator[Metric]:
         labels = ("service", "way")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -11,6 +11,7 @@ from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.rows.datapaths import PathReport, PathSuspects
+from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
@@ -38,12 +39,27 @@ class Paths(Protocol):
         """Set the nodes that other nodes have failed paths to or from."""
 
 
+class Departures(Protocol):
+    """The addresses of tasks that are gone, which must survive a restart until they are handled."""
+
+    @property
+    def pending(self) -> tuple[Attachment, ...]:
+        """The addresses that may still have connections."""
+
+    def add(self, addresses: Iterable[Attachment]) -> None:
+        """Queue addresses that tasks have left."""
+
+
 class Network(Protocol):
     """Node networking interface used by the endpoint watcher."""
 
     @property
     def paths(self) -> Paths:
         """The monitor of the node's data paths."""
+
+    @property
+    def departures(self) -> Departures:
+        """The watcher for tasks that are gone."""
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Apply a snapshot and return any errors, with the guarantees of `Dataplane.apply`."""
@@ -56,6 +72,43 @@ class Network(Protocol):
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         """Set the IDs of the lost nodes. `node_ids` is None if no manager is reachable."""
+
+
+class OpenConnections(Protocol):
+    """The TCP connections that this node had with some task addresses at one time."""
+
+    @property
+    def addresses(self) -> Collection[Attachment]:
+        """The addresses that have connections."""
+
+    async def is_answering(self, address: Attachment, deadline_s: float) -> bool:
+        """Return whether any task has an address. Returns True if the result is inconclusive."""
+
+    async def verify(self, addresses: Collection[Attachment]) -> None:
+        """Have the tasks at these addresses reset the connections that they do not know."""
+
+    async def reset(self, addresses: Collection[Attachment], silent_s: float) -> None:
+        """Reset the connections, except for sockets that received data in the last `silent_s`.
+
+        Raises:
+            OSError: The connections could not be reset.
+        """
+
+
+class NoConnections:
+    """Empty `OpenConnections`."""
+
+    addresses: Collection[Attachment] = ()
+
+    async def is_answering(self, address: Attachment, deadline_s: float) -> bool:
+        """Return True, because nothing is probed."""
+        return True
+
+    async def verify(self, addresses: Collection[Attachment]) -> None:
+        """Do nothing."""
+
+    async def reset(self, addresses: Collection[Attachment], silent_s: float) -> None:
+        """Do nothing."""
 
 
 class Connections(Protocol):
@@ -78,6 +131,13 @@ class Connections(Protocol):
 
     async def finish(self, node_id: NodeId) -> None:
         """Close the remote ends of reset connections after the node recovers."""
+
+    async def find_open(self, addresses: Set[Attachment]) -> OpenConnections:
+        """Return the connections with these addresses that the remote end has not closed.
+
+        Raises:
+            OSError: The connections could not be listed.
+        """
 
 
 class Dataplane(Protocol):

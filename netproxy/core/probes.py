@@ -39,6 +39,19 @@ class PathProbe(NamedTuple):
 
     target: ProbeTarget
     is_thorough: bool = False
+    number: int = 0
+    """Counts the probes of the path, so that responses can be matched with them."""
+
+
+class Response(NamedTuple):
+    """The response to a probe's first full-size ping, or to its fallback."""
+
+    source: tuple[str, PathTransport]
+    """The peer's address and the transport."""
+    number: int
+    rtt_s: float | None
+    """The round-trip time, or None if it was not measured."""
+    is_fallback: bool = False
 
 
 class Signal(enum.Flag):
@@ -63,6 +76,9 @@ class Prober(Protocol):
 
     def collect(self) -> Mapping[tuple[str, PathTransport], Signal]:
         """Return the signals since the previous call, by the peer's address and the transport."""
+
+    def take_responses(self) -> Sequence[Response]:
+        """Return and forget the responses that `collect` has found, in order of arrival."""
 
     def get_port(self, transport: PathTransport) -> int:
         """Return the UDP port of a transport."""

@@ -36,11 +36,11 @@ class ClusterSnapshot:
     tasks: frozenset[TaskId] = frozenset()
     """Tasks attached on this node."""
     avoided: Mapping[PathKey, PathState] = field(default_factory=dict)
-    """The failed paths from this node."""
+    """The failed and lossy paths from this node."""
 
 
 # Best first.
-_USABLE_PATHS = (PathState.OK, PathState.SMALL_ONLY)
+_USABLE_PATHS = (PathState.OK, PathState.LOSSY, PathState.SMALL_ONLY)
 
 
 def select_backends(

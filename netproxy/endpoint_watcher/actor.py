@@ -38,8 +38,6 @@ from skep.runtime.env import Env, Stream
 log = logging.getLogger(__name__)
 
 FOLLOW_METHOD = "skep.v1.Endpoints/Follow"
-# Connecting normally takes milliseconds. Try another manager well before the silence timeout.
-DIAL_DEADLINE_S = 2.0
 # A rolling update changes the endpoints many times per second, and each save costs an fsync. Stale
 # state on disk is harmless because the first manager to respond corrects it.
 SAVE_PERIOD_S = 1.0
@@ -172,6 +170,7 @@ class EndpointWatcher(Actor[Message]):
         self._saver = self.env.spawn("netproxy-saver", self._save_loop())
         if saved is not None:
             self._managers.reported, self._table.position = saved.managers, saved.position
+            self._network.departures.add(saved.departed)
             try:
                 await self._step_table(
                     endpoints.StateLoaded(
@@ -302,7 +301,7 @@ class EndpointWatcher(Actor[Message]):
         channel = self.env.transport.channel(address)
         reason = "stream closed by the manager"
         try:
-            stream = await channel.open(FOLLOW_METHOD, deadline_s=DIAL_DEADLINE_S)
+            stream = await channel.open(FOLLOW_METHOD, deadline_s=self._selector.dial_deadline_s)
             try:
                 await self.mailbox.put(StreamOpened(number, stream))
                 while (frame := await stream.receive()) is not None:
@@ -420,6 +419,7 @@ class EndpointWatcher(Actor[Message]):
             networks=tuple(snapshot.networks.values()),
             managers=self._managers.reported,
             position=self._table.position,
+            departed=self._network.departures.pending,
         )
         try:
             await self.env.disk.replace(STATE_FILE, encode(state))

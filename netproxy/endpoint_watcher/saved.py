@@ -6,6 +6,7 @@ import logging
 
 from skep.domain.base import ClusterId, NodeId, Struct, decoder
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpoints
+from skep.domain.rows.objects import Attachment
 from skep.domain.rows.positions import StatePosition
 from skep.runtime import quarantine
 from skep.runtime.env import Disk
@@ -31,6 +32,8 @@ class SavedState(Struct, frozen=True, kw_only=True):
     networks: tuple[NetworkEntry, ...] = ()
     managers: tuple[str, ...] = ()
     position: StatePosition = StatePosition()
+    departed: tuple[Attachment, ...] = ()
+    """The addresses of tasks that are gone, and may still have connections."""
 
 
 _decode = decoder(SavedState)

@@ -47,6 +47,8 @@ _LOCAL_ADDRESS = 7
 
 # Data sent or received within this time indicates an ongoing transfer, such as a download.
 RECENT_MS = 1000
+# The kernel retransmits a SYN after 1, 3 and 7 s, which is too rare to tell loss from failure.
+ATTEMPT_PERIOD_S = 0.5
 
 # The kernel's address family and TCP state numbers.
 IPV4 = 2
@@ -257,28 +259,51 @@ def _is_any_unanswered(family: int, inodes: set[int]) -> bool:
         return not inodes.isdisjoint(map(unanswered_inode, table))
 
 
-async def time_connection(address: str, port: int, deadline_s: float) -> int:
-    """Connect to an address from the current namespace, and return the elapsed nanoseconds.
+async def time_connection(
+    address: str, port: int, deadline_s: float, namespace: str | None = None
+) -> int:
+    """Connect to an address from a namespace, and return the nanoseconds that it took.
+
+    Attempts overlap, so that neither a lost packet nor a slow path looks like a failure.
 
     Raises:
         OSError: The connection failed.
-        TimeoutError: The connection was not established within `deadline_s`.
+        TimeoutError: No connection was established within `deadline_s`.
     """
-    started_at_ns = time.monotonic_ns()
-    async with asyncio.timeout(deadline_s):
-        _, writer = await asyncio.open_connection(address, port)
-    elapsed_ns = time.monotonic_ns() - started_at_ns
-    writer.close()
-    return elapsed_ns
+
+    async def attempt() -> int:
+        with run_inside(namespace, functools.partial(socket.socket, family)) as sock:
+            sock.setblocking(False)
+            started_at_ns = time.monotonic_ns()
+            await asyncio.get_running_loop().sock_connect(sock, (address, port))
+            return time.monotonic_ns() - started_at_ns
+
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    attempts: list[asyncio.Task[int]] = []
+    try:
+        async with asyncio.timeout(deadline_s):
+            while True:
+                attempts.append(asyncio.create_task(attempt()))
+                done, _ = await asyncio.wait(
+                    attempts, timeout=ATTEMPT_PERIOD_S, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    return done.pop().result()
+    finally:
+        for task in attempts:
+            task.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
 
 
-async def is_alive(address: str, port: int, deadline_s: float) -> bool:
+async def is_alive(
+    address: str, port: int, deadline_s: float, namespace: str | None = None
+) -> bool:
     """Return whether a host responds on `port`, even if only by refusing the connection.
 
     Returns True if the probe cannot be sent.
     """
     try:
-        await time_connection(address, port, deadline_s)
+        await time_connection(address, port, deadline_s, namespace)
     except TimeoutError:
         return False
     except OSError as error:

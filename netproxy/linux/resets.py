@@ -41,6 +41,7 @@ _STATES = sum(1 << s for s in (ESTABLISHED, SYN_SENT, FIN_WAIT_1, FIN_WAIT_2, CL
 _LIST, _DESTROY = struct.Struct("=3xB48xI4x"), struct.Struct("=BBxxI")
 _ID, _PORTS = slice(4, 52), struct.Struct("!4xHH")
 _SOURCE, _DESTINATION = slice(8, 24), slice(24, 40)
+_UNDELIVERED = slice(60, 64)
 _MAPPED = b"\0" * 10 + b"\xff\xff"
 
 _IP = struct.Struct("!BBHHHBBH4s4s")
@@ -57,6 +58,25 @@ class ConnectionTuple(NamedTuple):
     peer_host: str
     peer_port: int
     mark: int = 0
+
+    def reverse(self) -> ConnectionTuple:
+        """Return the connection as the peer sees it."""
+        return ConnectionTuple(self.peer_host, self.peer_port, self.host, self.port)
+
+
+def list_waiting() -> list[ConnectionTuple]:
+    """Return the connections in this namespace that depend on their peer. Raises OSError.
+
+    A connection that the peer has closed does not, unless it still has data to deliver.
+    """
+    waiting = []
+    with Netlink(NETLINK_SOCK_DIAG) as netlink:
+        for response in netlink.dump(message(TCPDIAG_GETSOCK, 0, _LIST.pack(0, _STATES))):
+            body = response[HEADER_BYTES:]
+            is_finished = body[1] == CLOSE_WAIT and not any(body[_UNDELIVERED])
+            if not is_finished and (ends := _ends(body, b"")) is not None:
+                waiting.append(ends)
+    return waiting
 
 
 def destroy(is_lost: Callable[[ConnectionTuple], bool], silent_ms: int) -> list[ConnectionTuple]:

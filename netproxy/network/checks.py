@@ -101,7 +101,8 @@ class DriftChecker:
 
 # A firewall that blocks a port usually blocks it for many nodes, so a sample is enough.
 NODES_LIMIT = 20
-PROBE_TIMEOUT_S = 1.0
+# Time for several attempts on a slow or lossy path, within the managers' diagnosis timeout.
+PROBE_TIMEOUT_S = 2.7
 _SHARED = (Protocol.TCP, PortMode.INGRESS)
 
 

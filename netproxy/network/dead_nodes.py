@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from skep.domain.base import NodeId
 from skep.netproxy.core.dataplane import Dataplane
@@ -18,7 +18,7 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# The kernel retransmits a SYN after one second.
+# Time for five attempts. A slow or lossy path gets more.
 PROBE_TIMEOUT_S = 2.5
 # Maximum number of lost nodes to probe at once, and of healthy nodes to probe to detect that this
 # node is isolated.
@@ -26,9 +26,19 @@ LOST_LIMIT, WITNESS_LIMIT = 20, 3
 
 
 class DeadNodeProber:
-    """Probes lost nodes, and resets connections to unresponsive nodes."""
+    """Probes lost nodes, and resets connections to unresponsive nodes.
 
-    def __init__(self, env: Env, own_id: NodeId, plane: Dataplane) -> None:
+    `allowance_s` returns the extra time that the path to a node needs.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        own_id: NodeId,
+        plane: Dataplane,
+        allowance_s: Callable[[NodeId], float] = lambda node_id: 0.0,
+    ) -> None:
+        self._allowance_s = allowance_s
         self._env = env
         self._own_id = own_id
         self._plane = plane
@@ -82,7 +92,10 @@ class DeadNodeProber:
         witnesses = lost_nodes(snapshot, healthy[:WITNESS_LIMIT])
         probes = {
             node_id: self._env.spawn(
-                "lost", self._plane.connections.is_reachable(node, PROBE_TIMEOUT_S)
+                "lost",
+                self._plane.connections.is_reachable(
+                    node, PROBE_TIMEOUT_S + self._allowance_s(node_id)
+                ),
             )
             for node_id, node in {**lost, **witnesses}.items()
         }

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from skep.domain.base import NetworkId, TaskId
+from skep.domain.base import NetworkId, NodeId, TaskId
 from skep.domain.messages.endpoints import (
     LEADER_PREFIX,
     Endpoint,
@@ -16,18 +16,21 @@ from skep.domain.messages.endpoints import (
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record
+from skep.netproxy.network.checks import PROBE_TIMEOUT_S
 from skep.netproxy.network.core.attachments import Attached, zones_of
 from skep.netproxy.network.core.name_owners import owners
 from skep.netproxy.network.core.names import lookup, network_of
 from skep.runtime.env import Env
 
-# Probe only a sample of the endpoints, with a short timeout, because a user is waiting.
+# Probe only a sample of the endpoints, because a user is waiting.
 PROBE_LIMIT = 20
-PROBE_S = 1.0
 
 
 class NameDiagnoser:
-    """Diagnoses name resolution against the current snapshot."""
+    """Diagnoses name resolution against the current snapshot.
+
+    `explain_path` describes what is wrong with the path to a node, if anything.
+    """
 
     def __init__(
         self,
@@ -35,7 +38,9 @@ class NameDiagnoser:
         plane: Dataplane,
         snapshot: ClusterSnapshot,
         zones: Mapping[NetworkId, NetworkZone],
+        explain_path: Callable[[NodeId], str],
     ) -> None:
+        self._explain_path = explain_path
         self._env = env
         self._plane = plane
         self._snapshot = snapshot
@@ -83,6 +88,7 @@ class NameDiagnoser:
             "multiple services share this name; use a full service name to select one"
             if services[1:]
             else "",
+            *dict.fromkeys(self._explain_path(e.node_id) for e, _, _ in targets[:PROBE_LIMIT]),
         )
         return NameResolution(
             name=name,
@@ -121,9 +127,9 @@ class NameDiagnoser:
         latency_ns, error = None, ""
         if port is not None:
             try:
-                latency_ns = await self._plane.probe(task_id, address, port, PROBE_S)
+                latency_ns = await self._plane.probe(task_id, address, port, PROBE_TIMEOUT_S)
             except TimeoutError:
-                error = f"timed out after {PROBE_S:g} s on port {port}"
+                error = f"timed out after {PROBE_TIMEOUT_S:g} s on port {port}"
             except OSError as failure:
                 error = f"{failure.strerror or failure} on port {port}"
         return Probe(

@@ -52,6 +52,7 @@ from skep.netproxy.network.core.names import ZoneBuilder, lookup
 from skep.netproxy.network.core.own_names import OwnZones
 from skep.netproxy.network.core.renumbering import iter_renumbered, with_current_address
 from skep.netproxy.network.dead_nodes import DeadNodeProber
+from skep.netproxy.network.departures import DepartureWatcher
 from skep.netproxy.network.explain import NameDiagnoser
 from skep.netproxy.network.holding import LazyHolder
 from skep.netproxy.network.saved import (
@@ -134,8 +135,9 @@ class NodeNetwork:
         )
         self.zones: dict[NetworkId, NetworkZone] = {}
         self.checks = DriftChecker(env, plane)
-        self.dead_nodes = DeadNodeProber(env, self._node_id, plane)
         self.paths = PathMonitor(env, self._node_id)
+        self.dead_nodes = DeadNodeProber(env, self._node_id, plane, self.paths.find_allowance_s)
+        self.departures = DepartureWatcher(env, plane, self.paths.find_allowance_s, self._lock)
         self.holder = LazyHolder(self.attached, self._results)
         # Called with each snapshot, as part of applying it.
         self.on_applied: Callable[[ClusterSnapshot], Awaitable[None]] | None = None
@@ -146,6 +148,8 @@ class NodeNetwork:
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Apply a snapshot to the data plane and DNS, with the guarantees of `Dataplane.apply`."""
+        # This precedes any wait, so that the snapshot is never saved without its departures.
+        self.departures.set_snapshot(snapshot)
         async with self._lock:
             self._received_networks = snapshot.networks
             self._networks_changed.set()
@@ -353,7 +357,9 @@ class NodeNetwork:
         if question.name and question.task_id is not None:
             attached = self.attached.by_task.get(question.task_id)
             own = self._own_zones.get(question.task_id)
-            diagnoser = NameDiagnoser(self._env, self._plane, self._snapshot, self.zones)
+            diagnoser = NameDiagnoser(
+                self._env, self._plane, self._snapshot, self.zones, self.paths.explain
+            )
             name_result = await diagnoser.explain(question.name, question.task_id, attached, own)
         count = len(self.attached.by_task)
         return Diagnosis(
@@ -361,7 +367,11 @@ class NodeNetwork:
             node_id=self._node_id,
             plane=self._plane.name,
             differences=differences,
-            details=(f"{count} attached task{'' if count == 1 else 's'}", *self._plane.facts()),
+            details=(
+                f"{count} attached task{'' if count == 1 else 's'}",
+                *self._plane.facts(),
+                *self.paths.facts(),
+            ),
             resolution=name_result,
             paths=PathCheck(problems=paths.problems),
             warnings=await self.find_warnings() if self.find_warnings and not question.name else (),

@@ -248,7 +248,10 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "TaskActivity": {"task_id": WORD},
     "NetproxyApplied": {"errors": Budget(items=LINES.items)},
     "NetproxyError": {"message": TEXT, "service_name": WORD},
-    "PathReport": {"failures": Budget(items=REPORTED_FAILURES_LIMIT)},
+    "PathReport": {
+        "failures": Budget(items=REPORTED_FAILURES_LIMIT),
+        "relays": Budget(items=REPORTED_FAILURES_LIMIT),
+    },
     "PathCheck": {
         "results": Budget(items=CHECKED_PATHS_LIMIT),
         "problems": Budget(length=8 * KIB, items=16),

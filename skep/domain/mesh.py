@@ -119,3 +119,19 @@ def shares_site(address: str, location: MeshLocation, other_address: str, site: 
     """Return whether a node reaches a node of `site` at the private `other_address`."""
     has_addresses = bool(address and other_address) and (":" in address) == (":" in other_address)
     return bool(site) and location.site == site and has_addresses
+
+
+def find_endpoint(
+    address: str, location: MeshLocation, other_address: str, other: MeshLocation
+) -> tuple[str, int] | None:
+    """Return the IP address and port at which a node dials another, or None if it cannot.
+
+    The port is 0 for the cluster's WireGuard port.
+    """
+    if shares_site(address, location, other_address, other.site):
+        return other_address, 0
+    prefers_ipv6 = ":" in address
+    for ipv6 in (prefers_ipv6, not prefers_ipv6):
+        if has_family(address, location, ipv6=ipv6) and (text := other.public_address(ipv6=ipv6)):
+            return split_endpoint(text)
+    return None

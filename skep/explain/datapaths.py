@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from skep.domain.base import NodeId
 from skep.domain.rows.datapaths import (
+    NEGLIGIBLE_RTT_MS,
     PathDirection,
     PathFault,
     PathResult,
@@ -29,6 +30,10 @@ def describe_fault(name: str, fault: PathFault) -> str:
     more = fault.peer_count - len(fault.peers)
     peers = ", ".join(fault.peers) + (f" and {more} more" if more > 0 else "")
     path = f"between {name} and {peers} over {_TRANSPORTS[fault.transport]}"
+    if fault.state is PathState.LOSSY:
+        share = f"about {fault.loss_percent}% of round trips" if fault.loss_percent else "packets"
+        rtt = f" (round-trip time {fault.rtt_ms} ms)" if fault.rtt_ms >= NEGLIGIBLE_RTT_MS else ""
+        return f"{share} are lost {path}{rtt}: a link is probably congested or faulty"
     if fault.state is PathState.SMALL_ONLY:
         return (
             f"full-size packets are lost {path}: the network's MTU is probably lower than the MTU "
@@ -61,7 +66,7 @@ def describe_node(node: Node) -> tuple[str, ...]:
 
 
 def summarize_node(node: Node) -> str:
-    """Return "isolated", "degraded", or "" if no path of the node is known to fail."""
+    """Return "isolated", "degraded", or "" if no path of the node is known to be impaired."""
     return "isolated" if node.is_isolated else "degraded" if node.current_path_faults else ""
 
 
@@ -71,7 +76,7 @@ def describe_results(
     """Describe the failures among one node's own probe results. `names` are the peers' names."""
     groups: dict[tuple[PathTransport, PathState], list[PathResult]] = {}
     for result in results:
-        if result.state.is_failed:
+        if result.state.is_impaired:
             groups.setdefault((result.transport, result.state), []).append(result)
     lines = []
     for (transport, state), group in groups.items():
@@ -84,6 +89,8 @@ def describe_results(
             peer_count=len(peers),
             port=Counter(result.port for result in group).most_common(1)[0][0],
             direction=PathDirection.OUTBOUND if is_received else PathDirection.UNKNOWN,
+            loss_percent=max(result.loss_percent for result in group),
+            rtt_ms=max(result.rtt_ms for result in group),
         )
         lines.append(describe_fault(name, fault))
     return tuple(lines)

@@ -88,7 +88,7 @@ def _problems(node: NodeReport, version: int) -> list[str]:
     if node.problems:
         problems.append(pluralize(len(node.problems), "problem"))
     if node.paths:
-        problems.append("failed data paths")
+        problems.append("failed or lossy data paths")
     if node.differences:
         problems.append(pluralize(len(node.differences), "difference"))
     return problems
@@ -129,7 +129,7 @@ def summary(network_report: Report, version: int) -> str:
     """Summarize how many nodes are out of sync."""
     if cut_off := [node for node in network_report.nodes if node.paths]:
         total = pluralize(len(network_report.nodes), "node")
-        return f"{len(cut_off)} of {total} cannot reach all other nodes"
+        return f"{len(cut_off)} of {total} cannot reach all other nodes reliably"
     out_of_sync = [node for node in network_report.nodes if _problems(node, version)]
     if not out_of_sync:
         return f"the managers and {pluralize(len(network_report.nodes), 'node')} are out of sync"

@@ -474,7 +474,7 @@ def _reason_suffix(update: UpdateStatus) -> str:
 
 def path_findings(view: ServiceView) -> list[Observation]:
     """Return a finding for each failed data path that affects a service."""
-    advice = "nodes use reachable tasks until this is fixed; to test it: " + command(
+    advice = "nodes prefer other tasks until this is fixed; to test it: " + command(
         "skep network doctor"
     )
     return [Observation(subject="data path", message=m, advice=advice) for m in view.path_problems]

@@ -64,7 +64,8 @@ def wait_for_paths(paths: Layout) -> tuple[str, ...]:
     while time.monotonic() < deadline:
         with contextlib.suppress(CallError):
             check = asyncio.run(_check_paths(paths))
-            if not check.results or any(path.state is PathState.OK for path in check.results):
+            states = {path.state for path in check.results}
+            if not states or states & {PathState.OK, PathState.LOSSY}:
                 return check.problems
         time.sleep(POLL_INTERVAL_S)
     if not check.problems:

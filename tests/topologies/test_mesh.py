@@ -154,6 +154,29 @@ def test_another_manager_takes_over_from_a_dead_relay(topology: Topology) -> Non
     assert find_relay(mesh) in managers
 
 
+def test_relay_leaves_a_manager_that_relayed_nodes_reach_badly(topology: Topology) -> None:
+    m1, m2 = topology.add_server("m1"), topology.add_server("m2")
+    w1, w2 = topology.add_home_server("w1"), topology.add_home_server("w2")
+    mesh = Mesh(topology, m1, *PATIENT, has_docker=False)
+    mesh.join(m2, role="manager")
+    mesh.join(w1)
+    mesh.join(w2)
+    mesh.deploy()
+    eventually(mesh.serves_everywhere, CONVERGE_S)
+    relay, other = (m1, m2) if find_relay(mesh) == "m1" else (m2, m1)
+    # One failed path does not isolate the relay.
+    for match in ("", "numgen random mod 100 < 25"):
+        relay.drop(f"ip saddr {topology.routers[w1].address} udp dport 51820 {match}")
+        route = f"relayed via {other.name} to w2"
+        eventually(lambda r=route: r in mesh.describe_paths()["w1"], CONVERGE_S)  # type: ignore[misc]
+        with mesh.command_task(w1) as task:
+            addresses = task.order("resolve", name="tasks.web")["addresses"]
+            assert sum(task.can_reach(address, 2.0) for address in addresses) >= 3
+        relay.heal()
+        eventually(mesh.serves_everywhere, CONVERGE_S)
+        relay, other = other, relay
+
+
 def test_workers_behind_one_nat_are_direct_only_within_a_site(topology: Topology) -> None:
     m1, nat = topology.add_server("m1"), topology.add_nat("nat")
     w1, w2, w3 = (topology.add_home_server(name, nat) for name in ("w1", "w2", "w3"))

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 from collections.abc import Iterable
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
+from tests.topologies.lab.delay import SlowLink
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.peers import PORT, download, peer_service
-from tests.topologies.lab.topology import Topology
+from tests.topologies.lab.topology import INTERNET, Topology
 
 # `bench.paths` measures how long this takes.
 WITHIN_S = 60.0
@@ -68,6 +70,53 @@ def test_traffic_avoids_a_blocked_node_and_returns(topology: Topology) -> None:
         eventually(lambda: list_backends(topology, (m1, w1)) == {"m1", "w1", "w2"}, WITHIN_S)
         eventually(lambda: "data path" not in explain(m1), WITHIN_S)
     assert list_tasks(m1) == tasks
+
+
+def test_traffic_avoids_a_lossy_node_and_returns(topology: Topology) -> None:
+    m1, w1, w2 = start_cluster(topology)
+    tasks = list_tasks(m1)
+    for hook in ("input", "output"):
+        w2.drop("udp dport 4789 numgen random mod 100 < 25", hook)
+    text = "of round trips are lost between w2 and m1, w1 over VXLAN"
+    eventually(lambda: text in explain(m1), 2 * WITHIN_S)
+    eventually(lambda: list_backends(topology, (m1, w1)) == {"m1", "w1"}, WITHIN_S)
+    eventually(lambda: list_backends(topology, (w2,)) == {"w2"}, WITHIN_S)
+    states = {row["name"]: row["data_path"] for row in m1.rows("node", "ls")}
+    assert states == {"m1": "", "w1": "", "w2": "degraded"}
+    doctor = m1.run("network", "doctor")
+    assert doctor.returncode != 0
+    assert "round trips are lost between w1 and w2" in doctor.stdout + doctor.stderr
+    assert not re.search("firewall|blocked", doctor.stdout + doctor.stderr + explain(m1))
+    w2.heal()
+    eventually(lambda: "data path" not in explain(m1), 2 * WITHIN_S)
+    eventually(lambda: list_backends(topology, (m1, w1)) == {"m1", "w1", "w2"}, WITHIN_S)
+    assert re.findall(r"path=\S+ over=vxlan to=(\w+)", w1.read_log("skep-netproxy"))[-2:] == [
+        "lossy",
+        "usable",
+    ]
+    assert list_tasks(m1) == tasks
+
+
+def test_slow_path_is_measured_and_keeps_its_traffic(topology: Topology) -> None:
+    m1, w1, far = topology.add_server("m1"), topology.add_machine("w1"), topology.add_switch("far")
+    w1.connect(far, f"{INTERNET}.99/24", via=topology.client.address)
+    link = SlowLink()
+    with link.connect(topology.internet, far):
+        m1.skep("init")
+        w1.join(m1)
+        m1.deploy("app", {"services": {"web": peer_service()}})
+        link.delay_s = 0.3
+
+        def is_measured() -> bool:
+            doctor = m1.run("network", "doctor")
+            times = re.findall(r"longest round trip: (\d+)", doctor.stdout)
+            return doctor.returncode == 0 and [int(ms) >= 600 for ms in times] == [True, True]
+
+        eventually(is_measured, WITHIN_S)
+        w1.shell("systemctl restart skep-netproxy")
+        eventually(is_measured, WITHIN_S)
+        assert {download(topology.client, m1.address) for _ in range(2)} == {"m1", "w1"}
+        assert "path=" not in m1.read_log("skep-netproxy") + w1.read_log("skep-netproxy")
 
 
 def test_open_connection_survives_a_failed_path(topology: Topology) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Set
+from collections.abc import Hashable
 
 from skep.domain.rows.nodes import Node
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.controllers.relay.core import selection
+from skep.manager.controllers.relay.core.reach import measure_reach
 from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
@@ -40,17 +41,16 @@ class RelaySelector(Reconciler):
         self._leader = leader
         self._absences = selection.Absences()
         self._trusted_at = env.now() + STARTUP_GRACE_S
-        self._handled: Set[str] | None = None
+        self._challenge = selection.Challenge()
+        self._handled: object = None
 
     def all_keys(self) -> tuple[Hashable, ...]:
         return (KEY,)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        node = change.row
-        if not isinstance(node, Node) or not (node.control_address or node.is_relay):
-            return ()
         self._handled = None
-        return (KEY,)
+        node = change.row
+        return (KEY,) if isinstance(node, Node) and (node.control_address or node.is_relay) else ()
 
     async def reconcile(self, key: Hashable) -> None:
         self.requeue_after(KEY, POLL_PERIOD_S)
@@ -58,14 +58,18 @@ class RelaySelector(Reconciler):
         if self.env.now() < self._trusted_at and any(node.is_relay for node in tables.all(Node)):
             return
         unreachable = self._leader.unreachable_managers() | self._find_stalled()
-        if unreachable == self._handled:
+        dispatcher = self._leader.dispatcher
+        reports = {} if dispatcher is None else dispatcher.paths.list_reports()
+        silent = frozenset() if dispatcher is None else dispatcher.suspicious_nodes()
+        if (unreachable, reports, silent) == self._handled and not self._challenge.is_pending:
             return
-        relay_id = selection.select_relay(tables, unreachable)
+        reach = measure_reach(tables, selection.list_candidates(tables), reports, silent)
+        relay_id = self._challenge.decide(self.env.now(), tables, unreachable, reach)
         if {node.id for node in tables.all(Node) if node.is_relay} == {relay_id} - {None}:
-            self._handled = unreachable
+            self._handled = unreachable, reports, silent
             return
-        await self.update_if_due(lambda tx: selection.update_relay(tx, unreachable))
-        log.info("relay=%s unreachable=%s", relay_id, sorted(unreachable))
+        await self.update_if_due(lambda tx: selection.update_relay(tx, relay_id))
+        log.info("relay=%s unreachable=%s reach=%s", relay_id, sorted(unreachable), reach)
 
     def _find_stalled(self) -> set[str]:
         dispatcher = self._leader.dispatcher

@@ -8,7 +8,7 @@ from functools import partial
 
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import NetproxyProgress
-from skep.domain.rows.datapaths import PathSuspects
+from skep.domain.rows.datapaths import PathReport, PathSuspects
 from skep.domain.rows.nodes import Node
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.datapaths import (
@@ -76,6 +76,11 @@ class PathHealth:
                 log.warning("node=%s failed_paths=%d", node_id, sum(f.peer_count for f in faults))
             write = self._store.update(partial(record_faults, faults=due), term=self._term)
             await try_write("path faults", write)
+
+    def list_reports(self) -> dict[NodeId, PathReport]:
+        """Return the reports that are not empty."""
+        reports = ((netproxy.node_id, netproxy.paths) for netproxy in self._list_netproxies())
+        return {node_id: report for node_id, report in reports if report.failures or report.relays}
 
     def list_connected(self) -> Iterator[NodeId]:
         """Yield the nodes whose netproxy is connected to a manager."""

@@ -133,7 +133,7 @@ class ManagerCollector(Collector):
 def _failed_paths(nodes: Iterable[Node]) -> Metric:
     gauge = GaugeMetricFamily(
         "skep_node_failed_paths",
-        "Peers that a node cannot exchange traffic with.",
+        "Peers that a node cannot exchange traffic with, or only with packet loss.",
         labels=["node", "transport", "state", "direction"],
     )
     for node in nodes:

@@ -17,6 +17,9 @@ from skep.runtime.env import Random
 KEEPALIVE_S = 2.0
 # Three keepalive periods, as with heartbeats, so that a brief pause does not trigger a failover.
 SILENCE_LIMIT_S = 3 * KEEPALIVE_S
+# Connecting normally takes milliseconds, so the first attempts give up well before the silence
+# limit. Later attempts get all of it, because the path may be slow or lossy.
+DIAL_DEADLINE_S, QUICK_DIALS = 2.0, 2
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 5.0
 
@@ -94,6 +97,11 @@ class ManagerSelector:
         self._dial_at = 0.0
         self._failures = 0
         self.number = 0
+
+    @property
+    def dial_deadline_s(self) -> float:
+        """The time that the current attempt has to open its stream."""
+        return DIAL_DEADLINE_S if self._failures <= QUICK_DIALS else SILENCE_LIMIT_S
 
     def step(self, event: Event) -> list[Effect]:
         """Handle an event and return the resulting effects."""

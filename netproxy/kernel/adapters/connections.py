@@ -14,13 +14,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 from functools import partial
 
 from skep.domain.address import NETPROXY_METRICS_PORT
 from skep.domain.base import NetworkId, NodeId
+from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.snapshot import LostNode
+from skep.netproxy.kernel.adapters.open_connections import (
+    DISCARD_PORT,
+    KernelOpenConnections,
+    Namespace,
+    list_open,
+)
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.links.core.names import is_address
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -33,17 +40,11 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Nothing listens on this port, but a refused connection proves that the host is up. Tasks have no
-# firewall.
-DISCARD_PORT = 9
 MAX_PROBED_TASKS = 2
-# Challenges are sent twice, in case the first is lost.
-CHALLENGE_RETRY_S = 1.0
+# Challenges are repeated, because they and the resets that they cause may be lost.
+CHALLENGE_RETRIES_S = (1.0, 1.0, 2.0, 4.0, 8.0)
 # Limit per lost node. Any further connections are closed only by TCP keepalive, if it is enabled.
 MAX_REMEMBERED_CONNECTIONS = 10_000
-
-Namespace = str | None
-"""Path of a task's network namespace, or None for the node's namespace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +144,22 @@ class TaskConnections:
     async def finish(self, node_id: NodeId) -> None:
         await self._challenge(self._ended.pop(node_id, {}))
 
+    async def find_open(self, addresses: Set[Attachment]) -> KernelOpenConnections:
+        plan, tasks = self._state()
+        by_network: dict[str, dict[str, Attachment]] = {}
+        for item in addresses:
+            by_network.setdefault(item.network_id, {})[item.address] = item
+        # Only nodes connect to tasks on the ingress network.
+        ingress_id = "" if plan.ingress is None else plan.ingress.network_id
+        hosts: dict[Namespace, dict[str, Attachment]] = {None: by_network.pop(ingress_id, {})}
+        for path, links in tasks.items():
+            networks = (by_network.get(link.network_id, {}) for link in links)
+            hosts[path] = {host: item for network in networks for host, item in network.items()}
+        connections = await asyncio.to_thread(
+            lambda: {path: list_open(path, items) for path, items in hosts.items() if items}
+        )
+        return KernelOpenConnections(connections, self._challenge)
+
     async def _challenge(self, ends: Mapping[Namespace, tuple[ConnectionTuple, ...]]) -> None:
         jobs = [
             (path, partial(_challenge_in, path, connections))
@@ -151,8 +168,9 @@ class TaskConnections:
         ]
 
         async def retry() -> None:
-            await self._env.clock.sleep(CHALLENGE_RETRY_S)
-            await asyncio.to_thread(run_each, jobs)
+            for delay_s in CHALLENGE_RETRIES_S:
+                await self._env.clock.sleep(delay_s)
+                await asyncio.to_thread(run_each, jobs)
 
         if jobs:
             await asyncio.to_thread(run_each, jobs)
@@ -182,21 +200,17 @@ def _reset(lost: _ConnectionFilter, *, has_clients: bool) -> _ResetResult:
     try:
         for ends in resets.destroy(is_lost, lost.silent_ms):
             flow = flows.get(ends._replace(mark=0))
-            connections.append(ends if flow is None else _reversed(flow.backend))
+            connections.append(ends if flow is None else flow.backend.reverse())
     except OSError as error:
         failure = error
     forwarded = (
         [flow for client, flow in flows.items() if client not in local] if has_clients else []
     )
     conntrack.delete_flows(forwarded)
-    connections += [_reversed(flow.backend) for flow in forwarded]
+    connections += [flow.backend.reverse() for flow in forwarded]
     return _ResetResult(
-        tuple(connections), tuple(_reversed(flow.client) for flow in forwarded), failure
+        tuple(connections), tuple(flow.client.reverse() for flow in forwarded), failure
     )
-
-
-def _reversed(ends: ConnectionTuple) -> ConnectionTuple:
-    return ConnectionTuple(ends.peer_host, ends.peer_port, ends.host, ends.port)
 
 
 def _challenge_in(namespace: Namespace, ends: tuple[ConnectionTuple, ...]) -> None:

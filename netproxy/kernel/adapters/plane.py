@@ -15,8 +15,6 @@ import concurrent.futures
 import functools
 import logging
 import os
-import socket
-import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -59,7 +57,6 @@ from skep.netproxy.kernel.vips.core.scopes import TaskScope
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption
 from skep.netproxy.kernel.wireguard.mesh import MeshPath, describe_paths
 from skep.netproxy.linux.connections import except_from, is_busy, time_connection
-from skep.netproxy.linux.netns import run_inside
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.protocol import Key
 from skep.runtime.env import Env
@@ -261,16 +258,7 @@ class KernelPlane:
         task = self._tasks.get(task_id)
         if task is None:
             raise OSError(f"task {task_id} has no network namespace on this node")
-
-        def connect() -> int:
-            started_at_ns = time.monotonic_ns()
-            socket.create_connection((address, port), timeout=deadline_s).close()
-            return time.monotonic_ns() - started_at_ns
-
-        def connect_in_namespace() -> int:
-            return run_inside(task.scope.path, connect)
-
-        return await asyncio.get_running_loop().run_in_executor(None, connect_in_namespace)
+        return await time_connection(address, port, deadline_s, task.scope.path)
 
     async def differences(self) -> tuple[NetproxyError, ...]:
         async with self._lock:

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
+from skep.domain import mesh
 from skep.domain.base import NodeId
-from skep.domain.mesh import MeshLocation, has_family, shares_site, split_endpoint
+from skep.domain.mesh import MeshLocation
 from skep.domain.messages.endpoints import NodeEntry
 from skep.netproxy.kernel.wireguard.core import TunnelPeer
 
@@ -39,6 +40,8 @@ class MeshPath:
     """The WireGuard peer, or None if the path is relayed."""
     is_dialer: bool = False
     """Whether this end is the one that restores the path after a failure."""
+    can_relay: bool = False
+    """Whether the peer is a manager."""
 
 
 def find_endpoint(source: NodeEntry, target: NodeEntry) -> tuple[str, int] | None:
@@ -47,13 +50,7 @@ def find_endpoint(source: NodeEntry, target: NodeEntry) -> tuple[str, int] | Non
     The port is 0 for the cluster's WireGuard port.
     """
     own, other = source.mesh or MeshLocation(), target.mesh or MeshLocation()
-    if shares_site(source.address, own, target.address, other.site):
-        return target.address, 0
-    prefers_ipv6 = ":" in source.address
-    for ipv6 in (prefers_ipv6, not prefers_ipv6):
-        if has_family(source.address, own, ipv6=ipv6) and (text := other.public_address(ipv6=ipv6)):
-            return split_endpoint(text)
-    return None
+    return mesh.find_endpoint(source.address, own, target.address, other)
 
 
 def plan_path(own: NodeEntry, node: NodeEntry, key: bytes) -> MeshPath:
@@ -71,13 +68,16 @@ def plan_path(own: NodeEntry, node: NodeEntry, key: bytes) -> MeshPath:
         is_relay=node.is_relay,
     )
     is_dialer = inbound is None or (outbound is not None and own.node_id < node.node_id)
-    return MeshPath(name, key, peer, is_dialer)
+    return MeshPath(name, key, peer, is_dialer, node.can_relay)
 
 
 def list_watched(paths: Mapping[NodeId, MeshPath]) -> frozenset[NodeId]:
-    """Return the peers to probe every second, because they cannot restore the path themselves."""
+    """Return the peers to probe every second, because they cannot restore the path themselves.
+
+    Managers come first, because the choice of the relay depends on the paths to them.
+    """
     behind_nat = [
-        (not path.peer.is_relay, node_id)
+        ((not path.peer.is_relay, not path.can_relay), node_id)
         for node_id, path in paths.items()
         if path.peer is not None and path.peer.keepalive_s
     ]

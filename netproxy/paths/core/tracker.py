@@ -3,6 +3,7 @@
 The nodes form a ring in ID order. Each round probes the next two working peers, so every node is
 watched, and one other peer in rotation, so every pair is eventually covered. A path that behaves
 unexpectedly, or that leads to a suspect, is probed in every round until its state is decided.
+So is a path that has recently lost a probe, until `quality` has decided whether it is lossy.
 
 Decisions count rounds instead of seconds, and responses are collected before a round is judged. A
 stalled process therefore only delays a decision.
@@ -12,16 +13,22 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId
 from skep.domain.rows.datapaths import PathState, PathTransport
-from skep.netproxy.core.probes import PathKey, PathProbe, ProbeTarget, Signal
+from skep.netproxy.core.probes import PathKey, PathProbe, ProbeTarget, Response, Signal
+from skep.netproxy.paths.core.quality import PathQuality
 
+# The time between rounds, normally and while a decision is pending.
+PERIOD_S, URGENT_PERIOD_S = 1.0, 0.5
 WATCHED_PEERS = 2
 # Limits per round. They are reached only if this node has lost most of a large cluster.
-UNDECIDED_LIMIT, FAILED_LIMIT = 64, 16
-# Consecutive rounds with the same result that change a path's state.
+UNDECIDED_LIMIT, FAILED_LIMIT, SAMPLED_LIMIT = 64, 16, 16
+# The probes for a node that is suspected of loss. They all pass in 1% of cases if 25% are lost.
+SUSPECT_SAMPLES = 16
+# Consecutive rounds with the same result that change a path's state. A slow or lossy path gets more
+# rounds before it fails.
 FAILURE_ROUNDS, RECOVERY_ROUNDS = 4, 3
 # A new peer needs time to learn about this node, and WireGuard retries a handshake after 5 s.
 NEW_PEER_GRACE_S = 6.0
@@ -44,6 +51,9 @@ class Path:
     """When the first unanswered probe was judged."""
     heard_at: float | None = None
     """When the peer's last probe arrived after `silent_since`."""
+    quality: PathQuality = field(default_factory=PathQuality)
+    sampled_until: int = 0
+    """The number of the last probe that is sent because of a suspicion of loss."""
 
     def is_received(self, now: float) -> bool:
         """Return whether the peer's probes arrive although this node's probes are unanswered."""
@@ -71,6 +81,7 @@ class PathTracker:
         self._undecided: dict[PathKey, Path] = {}
         # Least recently probed first.
         self._failed: dict[PathKey, Path] = {}
+        self._sampled: dict[PathKey, Path] = {}
         self._probed: dict[PathKey, Path] = {}
         self._round = 0
 
@@ -89,8 +100,11 @@ class PathTracker:
         return key in self._undecided
 
     def list_failed(self) -> list[Path]:
-        """Return the failed paths to nodes that are not lost, in ring order."""
-        return sorted(self._failed.values(), key=lambda path: self._position(path.target))
+        """Return the failed and then the lossy paths to nodes that are not lost, in ring order."""
+        return sorted(
+            self._failed.values(),
+            key=lambda path: (not path.state.is_failed, self._position(path.target)),
+        )
 
     def list_silent(self) -> Iterator[Path]:
         """Yield the paths whose probes went unanswered. Call this between `judge` and `select`."""
@@ -103,6 +117,8 @@ class PathTracker:
             path = previous.get(target.key)
             if path is None or path.target.address != target.address:
                 path = Path(target, now)
+                if self.avoided.get(target.key) is PathState.LOSSY:
+                    path.quality.mark_lossy()
             path.target = target
             self.paths[target.key] = path
         self._by_address = {(p.target.address, key.transport): p for key, p in self.paths.items()}
@@ -114,6 +130,7 @@ class PathTracker:
         changed, self._lost = self._lost ^ node_ids, node_ids
         for path in self._find_paths(changed):
             path.state, path.streak, path.added_at = PathState.UNKNOWN, 0, now
+            path.quality.skip_unanswered()
             if path.target.key not in self._probed:
                 path.silent_since = None
         if changed:
@@ -124,6 +141,26 @@ class PathTracker:
         for path in self._find_paths(node_ids):
             if path.target.key.node_id not in self._lost:
                 self._undecided[path.target.key] = path
+
+    def sample(self, node_ids: Iterable[NodeId]) -> None:
+        """Send enough probes to some peers to notice packet loss."""
+        for path in self._find_paths(node_ids):
+            if path.target.key.node_id not in self._lost:
+                path.sampled_until = path.quality.sent + SUSPECT_SAMPLES
+                self._sampled[path.target.key] = path
+
+    def find_allowance_s(self, node_id: NodeId) -> float:
+        """Return the time to add to a timeout for a peer, because its path is slow or lossy."""
+        return max((path.quality.allowance_s for path in self._find_paths((node_id,))), default=0.0)
+
+    def measure(self, responses: Iterable[Response]) -> None:
+        """Update the paths' loss and round-trip times. Call this before `judge`."""
+        for source, number, rtt_s, is_fallback in responses:
+            path = self._by_address.get(source)
+            if path is not None and (path.drops_pings or not is_fallback):
+                path.quality.record_response(number, rtt_s)
+                if path.quality.is_in_doubt and path.target.key.node_id not in self._lost:
+                    self._sampled[path.target.key] = path
 
     def judge(self, now: float, signals: Mapping[tuple[str, PathTransport], Signal]) -> None:
         """Update the paths from the signals that arrived since the last round was sent."""
@@ -141,9 +178,12 @@ class PathTracker:
                 continue
             if result is PathState.DEAD and Signal.UNSENT in signal:
                 path.streak = 0
+                path.quality.skip_unanswered()
                 self._undecided.pop(key, None)
                 continue
             _record_signal(now, path, signal, result)
+            if result is PathState.OK and path.quality.is_lossy:
+                result = PathState.LOSSY
             if key.node_id not in self._lost:
                 self._advance(now, path, result)
 
@@ -153,23 +193,28 @@ class PathTracker:
         retried = list(itertools.islice(self._failed.values(), FAILED_LIMIT))
         for path in retried:
             self._failed[path.target.key] = self._failed.pop(path.target.key)
+        self._sampled = {key: path for key, path in self._sampled.items() if _needs_samples(path)}
         selected = itertools.chain(
             *map(self._select_routine, self._rings.values()),
             self._find_paths(self.pinned),
             itertools.islice(self._undecided.values(), UNDECIDED_LIMIT),
+            itertools.islice(self._sampled.values(), SAMPLED_LIMIT),
             retried,
         )
         self._probed = {path.target.key: path for path in selected}
-        return [
-            PathProbe(path.target, path.drops_pings or path.streak > 0 or key in self.avoided)
-            for key, path in self._probed.items()
-        ]
+        probes = []
+        for key, path in self._probed.items():
+            path.quality.sent += 1
+            has_failed = self.avoided.get(key, PathState.OK).is_failed
+            is_thorough = path.drops_pings or path.streak > 0 or has_failed
+            probes.append(PathProbe(path.target, is_thorough, path.quality.sent))
+        return probes
 
     def _select_routine(self, ring: list[Path]) -> Iterator[Path]:
         """Yield the watched paths, and one more. Each failure widens the watch."""
         remaining, count = WATCHED_PEERS, 0
         for path in ring:
-            if path.state.is_failed:
+            if path.state.is_impaired:
                 remaining += 1
                 continue
             yield path
@@ -188,11 +233,15 @@ class PathTracker:
         path.streak = path.streak + 1 if result is path.candidate else 1
         path.candidate = result
         if not _is_decided(now, path):
-            self._undecided[key] = path
+            if path.state is PathState.LOSSY:
+                # The path is already avoided, so its losses need not speed up the rounds.
+                self._undecided.pop(key, None)
+            else:
+                self._undecided[key] = path
             return
         path.state, path.streak = result, 0
         self._undecided.pop(key, None)
-        if result.is_failed:
+        if result.is_impaired:
             self._failed[key], self.avoided[key] = path, result
         else:
             self._failed.pop(key, None)
@@ -204,6 +253,7 @@ class PathTracker:
         for key, path in live.items():
             self._rings.setdefault(key.transport, []).append(path)
         self._failed = {key: path for key, path in self._failed.items() if live.get(key) is path}
+        self._sampled = {key: path for key, path in self._sampled.items() if live.get(key) is path}
         self._probed = {k: path for k, path in self._probed.items() if self.paths.get(k) is path}
         self._undecided = {
             key: path
@@ -223,7 +273,7 @@ class PathTracker:
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""
-        assert self._failed.keys() == {k for k, p in self.paths.items() if p.state.is_failed}
+        assert self._failed.keys() == {k for k, p in self.paths.items() if p.state.is_impaired}
         assert self._failed.keys() <= self.avoided.keys() <= self.paths.keys()
         assert not any(key.node_id in self._lost for key in self._undecided)
 
@@ -245,8 +295,16 @@ def _record_signal(now: float, path: Path, signal: Signal, result: PathState) ->
         path.silent_since = now
 
 
+def _needs_samples(path: Path) -> bool:
+    is_suspected = path.quality.is_in_doubt or path.quality.sent < path.sampled_until
+    return is_suspected and not path.state.is_impaired
+
+
 def _is_decided(now: float, path: Path) -> bool:
+    if path.candidate is PathState.LOSSY:
+        return True
     if path.candidate is PathState.OK:
-        return path.state is PathState.UNKNOWN or path.streak >= RECOVERY_ROUNDS
+        return not path.state.is_failed or path.streak >= RECOVERY_ROUNDS
     is_new = path.state is PathState.UNKNOWN and now - path.added_at < NEW_PEER_GRACE_S
-    return path.streak >= FAILURE_ROUNDS and not is_new
+    rounds = FAILURE_ROUNDS + int(path.quality.allowance_s / URGENT_PERIOD_S)
+    return path.streak >= rounds and not is_new

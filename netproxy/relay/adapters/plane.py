@@ -6,15 +6,16 @@ network's names.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from functools import partial
 
 from skep.domain.address import relay_dns, relay_vip
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
+from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.addressing import RelayAddressing
-from skep.netproxy.core.dataplane import AttachResult
+from skep.netproxy.core.dataplane import AttachResult, NoConnections
 from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encryption
 from skep.netproxy.linux.connections import is_busy, time_connection
@@ -39,6 +40,9 @@ class _Connections:
 
     async def finish(self, node_id: NodeId) -> None:
         """Do nothing, because no connections were reset."""
+
+    async def find_open(self, addresses: Set[Attachment]) -> NoConnections:
+        return NoConnections()
 
 
 class RelayPlane:

@@ -193,6 +193,8 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """See `MTU_ATTRIBUTE`. 0 if the node does not report it."""
     other_addresses: tuple[str, ...] = ()
     """Further addresses from which the node may send VXLAN packets."""
+    can_relay: bool = False
+    """Whether the node is a manager of a mesh, and may therefore become the relay."""
 
     @property
     def unique_addresses(self) -> tuple[str, ...]:
@@ -432,6 +434,7 @@ def project_node(node: Node) -> NodeEntry | None:
         mtu=_parse_mtu(lookup(description.attributes, MTU_ATTRIBUTE) or ""),
         mesh=node.mesh_location,
         is_relay=node.is_relay,
+        can_relay=bool(node.control_address) and description.mesh is not None,
         other_addresses=tuple(
             address for address in parse_addresses(reported or "") if address != description.address
         ),

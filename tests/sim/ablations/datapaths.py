@@ -8,19 +8,24 @@ import pytest
 
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry
 from skep.domain.rows.datapaths import PathState
+from skep.manager.orchestration.dispatcher.core import datapaths
 from skep.manager.orchestration.scheduler.core import spread
 from skep.netproxy.core.probes import PathKey, Signal
 from skep.netproxy.kernel.core import service_plan
+from skep.netproxy.network.core import departures
+from skep.netproxy.network.departures import DepartureWatcher
 from skep.netproxy.paths import monitor
-from skep.netproxy.paths.core import tracker
+from skep.netproxy.paths.core import quality, tracker
 from tests.sim.ablations.ablation import Ablation
 
 
-def _ablate(module: object, name: str, value: object, error: str) -> Ablation:
+def _ablate(
+    module: object, name: str, value: object, error: str, scenario: str = "asymmetric-partitions"
+) -> Ablation:
     def remove(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(module, name, value)
 
-    return Ablation(remove, "asymmetric-partitions", range(2), (error,))
+    return Ablation(remove, scenario, range(2), (error,))
 
 
 def _drop_unreachable(
@@ -35,6 +40,16 @@ def _accept_small(classify: Callable[[Signal], PathState]) -> Callable[[Signal],
     return lambda signal: PathState.OK if Signal.SMALL in signal else classify(signal)
 
 
+def _report_every_measurement(patch: pytest.MonkeyPatch) -> None:
+    for module in (monitor, datapaths):
+        patch.setattr(module, "hold_measurements", lambda current, previous: current)
+
+
+def _reset_if_silent(successor: object, *, is_answering: bool, **_: bool) -> departures.Action:
+    return departures.Action.VERIFY if is_answering else departures.Action.RESET
+
+
+_LOSSY, _POWER = "lossy-paths", "short-power-cuts"
 _UNROUTED = "traffic follows the paths"
 
 ABLATIONS = {
@@ -47,4 +62,19 @@ ABLATIONS = {
     "full-size probes": _ablate(tracker, "_classify", _accept_small(tracker._classify), _UNROUTED),
     "saved failed paths": _ablate(monitor, "_decode", lambda data: {}, "avoided after a restart"),
     "avoiding isolated nodes": _ablate(spread, "_ISOLATED", 0, "placed on the isolated node"),
+    "avoiding lossy paths": _ablate(quality, "GAP_SCORE", 0, _UNROUTED, _LOSSY),
+    "only persistent loss counts": _ablate(quality, "LOSSY_SCORE", 1, "slow paths get", _LOSSY),
+    "a lossy path stays avoided": _ablate(
+        quality, "RECOVERY_RESPONSES", 2, "no longer true", _LOSSY
+    ),
+    "loss causes no writes": Ablation(
+        _report_every_measurement, _LOSSY, range(2), ("without writes",)
+    ),
+    "resets for tasks that are gone": _ablate(
+        departures, "find_departed", lambda *_: (), "idle clients notice", _POWER
+    ),
+    "saved departures": _ablate(DepartureWatcher, "pending", (), "idle clients notice", _POWER),
+    "a successor keeps its connections": _ablate(
+        departures, "decide", _reset_if_silent, "although its task runs", _POWER
+    ),
 }

@@ -18,8 +18,11 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
-from skep.netproxy.endpoint_watcher.actor import DIAL_DEADLINE_S
-from skep.netproxy.endpoint_watcher.core.selector import LONGEST_BACKOFF_S, SILENCE_LIMIT_S
+from skep.netproxy.endpoint_watcher.core.selector import (
+    DIAL_DEADLINE_S,
+    LONGEST_BACKOFF_S,
+    SILENCE_LIMIT_S,
+)
 from skep.netproxy.network.core.names import network_of
 from tests.sim.cluster.plane import FakePlane, Kernel, targets
 from tests.support.canary import is_withheld

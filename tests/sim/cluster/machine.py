@@ -77,6 +77,7 @@ class ObservedNetwork:
     def __init__(self, network: NodeNetwork) -> None:
         self.network = network
         self.paths = network.paths
+        self.departures = network.departures
         self.applying: int | None = None
         self.snapshot = ClusterSnapshot()
 
@@ -297,13 +298,14 @@ class Worker:
 
         node.holder.create = partial(start_monitor, env, ids[1], self.sockets, progress, post)
         if self.overlay is not None:
-            node.paths.open(FakeProber(self.overlay, self.name))
+            node.paths.open(FakeProber(self.overlay, self.node_id, env))
             node.paths.on_change = partial(post, RetryReached())
             env.spawn("paths", node.paths.run())
         supervisor = Supervisor(env, "netproxy", (watcher,), first_of(died))
         supervisor.start()
         env.spawn("audit", node.audit())
         env.spawn("losses", node.dead_nodes.run())
+        env.spawn("departures", node.departures.run())
         calls = worker_calls(node, ids[1], plane)
         await env.transport.listen(
             ATTACH, add_router_ports_handler(calls, _FreePorts(env, "", tuple))

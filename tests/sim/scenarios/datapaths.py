@@ -32,7 +32,7 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.attachments import wait_for_networks
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
-WITHIN_S = 10.0
+WITHIN_S, LOSS_WITHIN_S = 10.0, 60.0
 POLL_S = 0.05
 TASK = TaskSpec(run=RunSpec(command=("web",)), networks=(NetworkUse(network="net"),))
 WEB = ServiceSpec(name="web", mode=ServiceMode.GLOBAL, task=TASK, ports=(Port(target=80),))
@@ -77,7 +77,7 @@ class _Run:
         return all(nodes == expected for nodes in routes)
 
     def is_rerouted(self) -> bool:
-        failed = self.overlay.blocked | self.overlay.narrow
+        failed = self.overlay.blocked | self.overlay.narrow | self.overlay.loss.keys()
         return all(
             self.is_routed(
                 w, {n for n in self.names if failed.isdisjoint({(w.name, n), (n, w.name)})}
@@ -103,11 +103,11 @@ class _Run:
                 raise Violation(f"no longer true: {what}")
             await asyncio.sleep(POLL_S)
 
-    async def expect(self, text: str) -> None:
+    async def expect(self, text: str, within_s: float = WITHIN_S) -> None:
         """Wait for the routes and the status to match the faults. "" expects no problem."""
-        deadline = self.world.now() + WITHIN_S
+        deadline = self.world.now() + within_s
         await self.world.eventually(
-            "traffic follows the paths", self.is_rerouted, within_s=WITHIN_S
+            "traffic follows the paths", self.is_rerouted, within_s=within_s
         )
         while True:
             problems = (await self.client.services.get("web")).path_problems
@@ -124,20 +124,60 @@ class _Run:
         await self.expect("")
 
 
+async def _start(world: World) -> _Run:
+    cluster, overlay = SimCluster(world), Overlay()
+    for worker in cluster.workers:
+        worker.overlay = overlay
+    client = await start_cluster(cluster)
+    await client.networks.create(NetworkSpec(name="net"))
+    await client.services.create(WEB)
+    direct = replace(WEB, name="direct", ports=(), endpoint_mode=EndpointMode.DNSRR)
+    await client.services.create(direct)
+    await client.services.create(ServiceSpec(name="single", task=TASK))
+    await wait_for_networks(cluster)
+    return _Run(cluster, client, overlay)
+
+
+async def lossy_paths(world: World) -> None:
+    """Make a worker's paths slow, then briefly silent, and then lossy."""
+    with errors_are_problems(world):
+        run = await _start(world)
+        victim, peer = world.rng("paths").sample(run.cluster.workers, 2)
+        links = [
+            link
+            for name in sorted(run.names - {victim.name})
+            for link in ((name, victim.name), (victim.name, name))
+        ]
+        run.overlay.delays_s = dict.fromkeys(links, 0.3)
+        await asyncio.sleep(NEW_PEER_GRACE_S)
+        run.overlay.blocked = set(links)
+        await asyncio.sleep(1.2)
+        run.overlay.blocked = set()
+        await run.hold("slow paths get traffic", run.is_rerouted, WITHIN_S)
+        run.overlay.loss = dict.fromkeys(links, 0.25)
+        await run.expect(f"round trips are lost between {victim.name} and", LOSS_WITHIN_S)
+        await asyncio.sleep(WITHIN_S)
+        peer.proxy.crash()
+        peer.proxy.boot()
+        await run.hold("lossy paths stay avoided", run.is_rerouted, WITHIN_S)
+        faults = [next(n.path_faults for n in run.list_rows()[0] if n.name == victim.name)]
+
+        def is_steady() -> bool:
+            node = next(node for node in run.list_rows()[0] if node.name == victim.name)
+            if node.path_faults != faults[-1]:
+                faults.append(node.path_faults)
+            return len(faults) <= 2 and not node.is_isolated and run.is_rerouted()
+
+        await run.hold("lossy paths stay avoided, without writes", is_steady, 3 * WITHIN_S)
+        run.overlay.loss = {}
+        await run.expect("", LOSS_WITHIN_S)
+
+
 async def asymmetric_partitions(world: World) -> None:
     """Block the overlay traffic of a worker in each direction, and check every reaction."""
     with errors_are_problems(world):
-        cluster, overlay = SimCluster(world), Overlay()
-        for worker in cluster.workers:
-            worker.overlay = overlay
-        client = await start_cluster(cluster)
-        await client.networks.create(NetworkSpec(name="net"))
-        await client.services.create(WEB)
-        direct = replace(WEB, name="direct", ports=(), endpoint_mode=EndpointMode.DNSRR)
-        await client.services.create(direct)
-        await client.services.create(ServiceSpec(name="single", task=TASK))
-        await wait_for_networks(cluster)
-        run, starts = _Run(cluster, client, overlay), cluster.starts.copy()
+        run = await _start(world)
+        cluster, overlay, starts = run.cluster, run.overlay, run.cluster.starts.copy()
         single = next(task for task in run.tasks if task.service_name == "single")
         victim = next(worker for worker in cluster.workers if worker.name == single.node_id)
         peers = [worker for worker in cluster.workers if worker is not victim]

@@ -15,40 +15,62 @@ from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE
 from skep.netproxy.kernel.wireguard.core import KEY_BYTES, encode_key
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
+from tests.sim.cluster.overlay import Overlay
 from tests.sim.environment.world import World
 from tests.sim.scenarios.updates import start_cluster
 
 MESH_MTU = 1360
-FAILOVER_S = 10.0
+FAILOVER_S, POOR_PATH_S = 10.0, 75.0
 ROUNDS = 3
 
 
 async def failing_relays(world: World) -> None:
     """Cut off the relay's machine, and bring it back, several times."""
     with errors_are_problems(world):
-        cluster = SimCluster(world)
-        cluster.mesh_mtu = MESH_MTU
-        for number, worker in enumerate(cluster.workers, start=1):
-            worker.mesh = MeshLocation()
-            key = encode_key(bytes((number,)) * KEY_BYTES)
-            worker.attributes = (
-                (ENCRYPTION_ATTRIBUTE, "wireguard"),
-                (WIREGUARD_KEY_ATTRIBUTE, key),
-            )
-            if number <= MANAGERS:
-                worker.node_id = NodeId(f"m{number}")
-                # Simulated managers have names instead of the private addresses that this implies.
-                worker.address = ""
-                identity = world.network.identity(worker.name)
-                identity.identity = replace(identity.identity, name=worker.node_id)
-                worker.mesh = MeshLocation(public_addresses=(f"203.0.113.{number}",))
-        client = await start_cluster(cluster)
-        await client.update(node_timeout_s=600)
-        await world.eventually(
-            "a relay is selected", lambda: bool(_find_relay(cluster)), within_s=30
-        )
+        cluster = await _start_mesh(world)
         for _ in range(ROUNDS):
             await _fail_relay(cluster)
+
+
+async def poor_relays(world: World) -> None:
+    """Spoil the paths between the relay and the nodes behind NAT, which the leader cannot see."""
+    with errors_are_problems(world):
+        overlay = Overlay()
+        cluster = await _start_mesh(world, overlay)
+        await asyncio.sleep(FAILOVER_S)
+        for fault in ("blocked", "lossy", "slow"):
+            relay = _find_relay(cluster)
+            assert relay is not None
+            # With one node, the relay is not cut off from most of the cluster.
+            link = cluster.workers[-1].name, str(relay.node_id)
+            overlay.blocked = {link} if fault == "blocked" else set()
+            overlay.loss = {link: 0.4} if fault == "lossy" else {}
+            overlay.delays_s = {link: 0.4} if fault == "slow" else {}
+            await world.eventually(
+                f"the relay leaves a {fault} path",
+                lambda old=relay: _find_relay(cluster) not in (None, old),  # type: ignore[misc]
+                within_s=FAILOVER_S if fault == "blocked" else POOR_PATH_S,
+            )
+
+
+async def _start_mesh(world: World, overlay: Overlay | None = None) -> SimCluster:
+    cluster = SimCluster(world)
+    cluster.mesh_mtu = MESH_MTU
+    for number, worker in enumerate(cluster.workers, start=1):
+        worker.mesh, worker.overlay = MeshLocation(), overlay
+        key = encode_key(bytes((number,)) * KEY_BYTES)
+        worker.attributes = ((ENCRYPTION_ATTRIBUTE, "wireguard"), (WIREGUARD_KEY_ATTRIBUTE, key))
+        if number <= MANAGERS:
+            worker.node_id = NodeId(f"m{number}")
+            # Simulated managers have names instead of the private addresses that this implies.
+            worker.address = ""
+            identity = world.network.identity(worker.name)
+            identity.identity = replace(identity.identity, name=worker.node_id)
+            worker.mesh = MeshLocation(public_addresses=(f"203.0.113.{number}",))
+    client = await start_cluster(cluster)
+    await client.update(node_timeout_s=600)
+    await world.eventually("a relay is selected", lambda: bool(_find_relay(cluster)), within_s=30)
+    return cluster
 
 
 async def _fail_relay(cluster: SimCluster) -> None:

@@ -10,6 +10,7 @@ from skep.domain.mesh import MeshLocation, parse_public_address
 from skep.domain.messages.endpoints import project_node
 from skep.domain.messages.joining import JoinRequest
 from skep.domain.messages.session import SESSION_FORMAT, MachineClaim, RegisterRequest
+from skep.domain.rows.datapaths import PathReport, PathResult, PathState
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     WIREGUARD_KEY_ATTRIBUTE,
@@ -26,9 +27,14 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.rows.objects import Cluster
 from skep.errors import CallError, Rejected
+from skep.manager.controllers.relay.core.reach import Reach, measure_reach
 from skep.manager.controllers.relay.core.selection import (
+    FAILED_DELAY_S,
+    LOSSY_DELAY_S,
+    SLOW_DELAY_S,
     STALLED_AFTER_S,
     Absences,
+    Challenge,
     select_relay,
     update_relay,
 )
@@ -159,6 +165,49 @@ def test_relay_changes_only_for_a_better_manager() -> None:
     assert select_relay(begin(M1, relay), frozenset()) == "m1"
 
 
+def test_reach_counts_only_relayed_nodes_that_are_alive() -> None:
+    public = make_node("w3", "10.0.0.5", MeshLocation(public_addresses=("203.0.113.9",)))
+    w2, w4 = make_node("w2", "192.168.1.10"), make_node("w4", "192.168.1.10")
+    dead = PathResult(peer_id=M2.id, state=PathState.DEAD)
+    lossy = PathResult(peer_id=M3.id, state=PathState.LOSSY, rtt_ms=80)
+    reports = {
+        W1.id: PathReport(relays=(dead, lossy)),
+        public.id: PathReport(relays=(dead,)),
+        M3.id: PathReport(failures=(replace(dead, peer_id=w4.id),)),
+    }
+    # w1 has lost the leader, but its netproxy still reports. w4 is off.
+    tx = begin(M2, M3, replace(W1, state=NodeState.DOWN), w2, public, w4)
+    reach = measure_reach(tx, (M2, M3), reports, {w4.id})
+    assert reach == {"m2": Reach(failed=1), "m3": Reach(lossy=1, rtt_ms=40.0)}
+
+
+def test_manager_without_a_direct_path_cannot_relay_for_a_node() -> None:
+    tx = begin(M1, M2, W1, make_node("w2", "2001:db8::9"))
+    assert measure_reach(tx, (M1, M2), {}, set()) == {"m1": Reach(), "m2": Reach(failed=1)}
+
+
+@pytest.mark.parametrize(
+    ("current", "other", "delay_s"),
+    [
+        (Reach(failed=1), Reach(lossy=2), FAILED_DELAY_S),
+        (Reach(lossy=1), Reach(rtt_ms=300), LOSSY_DELAY_S),
+        (Reach(rtt_ms=300), Reach(rtt_ms=100), SLOW_DELAY_S),
+        (Reach(rtt_ms=300), Reach(rtt_ms=200), None),
+        (Reach(rtt_ms=40), Reach(), None),
+        (Reach(lossy=1), Reach(lossy=1), None),
+    ],
+)
+def test_relay_moves_once_another_manager_has_stayed_better(
+    current: Reach, other: Reach, delay_s: float | None
+) -> None:
+    tx, challenge = begin(M2, replace(M3, is_relay=True)), Challenge()
+    reach = {M3.id: current, M2.id: other}
+    assert challenge.decide(-100.0, tx, set(), reach) == "m3"
+    assert challenge.decide(-99.0, tx, set(), {}) == "m3"
+    moves = (now for now in range(100) if challenge.decide(now, tx, set(), reach) == "m2")
+    assert next(moves, None) == delay_s
+
+
 def test_manager_is_stalled_only_if_its_netproxy_stays_away() -> None:
     absences = Absences()
     assert absences.find_stalled(0.0, {"m1", "m2"}) == set()
@@ -169,7 +218,7 @@ def test_manager_is_stalled_only_if_its_netproxy_stays_away() -> None:
 
 def test_demoted_manager_stops_relaying() -> None:
     tx = begin(M2, replace(M3, is_relay=True, control_address=""))
-    update_relay(tx, frozenset())
+    update_relay(tx, select_relay(tx, frozenset()))
     assert [node.id for node in tx.all(Node) if node.is_relay] == ["m2"]
 
 

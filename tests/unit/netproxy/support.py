@@ -41,6 +41,7 @@ from skep.identity.adapters.credentials import Credentials
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.actor import EndpointWatcher, Identity, Progress, make_mailbox
 from skep.netproxy.endpoint_watcher.core.selector import KEEPALIVE_S
+from skep.netproxy.network.departures import DepartureWatcher
 from skep.netproxy.paths.monitor import PathMonitor
 from skep.netproxy.relay.adapters.plane import RelayPlane
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
@@ -395,6 +396,10 @@ class Netproxy:
     @functools.cached_property
     def paths(self) -> PathMonitor:
         return PathMonitor(self.env, NodeId("unused"))
+
+    @functools.cached_property
+    def departures(self) -> DepartureWatcher:
+        return DepartureWatcher(self.env, self.plane, lambda node_id: 0.0, asyncio.Lock())
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         """Do nothing, because no node in this cluster is ever unreachable."""

@@ -135,9 +135,10 @@ def _check_paths(node: Node) -> Condition:
     if not node.is_responsive:
         return Condition(key, State.UNKNOWN)
     if not node.path_faults:
-        title = f"Node {node.name} has no failed data paths anymore"
+        title = f"Node {node.name} has no failed or lossy data paths anymore"
         return Condition(key, State.HEALTHY, title, delay_s=PATHS_DELAY_S)
-    problem = "is isolated from other nodes" if node.is_isolated else "has failed data paths"
+    kind = "failed" if any(fault.state.is_failed for fault in node.path_faults) else "lossy"
+    problem = "is isolated from other nodes" if node.is_isolated else f"has {kind} data paths"
     details = [*datapaths.describe_node(node), "Details: skep network doctor"]
     return Condition(key, State.FAILING, f"Node {node.name} {problem}", details.copy, PATHS_DELAY_S)
 

@@ -2,13 +2,15 @@
 
 A failed path has two ends, and is attributed to the end with more failed paths. A node that reports
 false failures therefore incriminates only itself: it adds one failed path to each other node, and
-one is not enough to isolate a node.
+one is not enough to isolate a node. Lossy paths are attributed separately, and never isolate a
+node, because traffic still passes.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, replace
@@ -21,6 +23,7 @@ from skep.domain.rows.datapaths import (
     PathSuspect,
     PathSuspects,
     PathTransport,
+    hold_measurements,
 )
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.explain.datapaths import NAMED_PEERS_LIMIT
@@ -58,15 +61,18 @@ class _Failures:
 def list_suspects(reporters: Iterable[NetproxyProgress]) -> PathSuspects:
     """Return the nodes that are involved in the most failed paths."""
     paths = {
-        (*sorted((netproxy.node_id, failure.peer_id)), failure.transport.value)
+        (*sorted((netproxy.node_id, failure.peer_id)), failure.transport.value): failure.state
         for netproxy in reporters
         for failure in netproxy.paths.failures
     }
     counts = Counter(NodeId(node_id) for path in paths for node_id in path[:2])
+    lossy = Counter(i for path in paths if paths[path] is PathState.LOSSY for i in path[:2])
     ranked = sorted(counts, key=lambda node_id: (-counts[node_id].bit_length(), node_id))
     return PathSuspects(
         nodes=tuple(
-            PathSuspect(node_id=node_id, level=counts[node_id].bit_length())
+            PathSuspect(
+                node_id=node_id, level=counts[node_id].bit_length(), is_lossy=lossy[node_id] > 1
+            )
             for node_id in ranked[:SUSPECTS_LIMIT]
         )
     )
@@ -138,10 +144,18 @@ def find_faults(
         return is_known or (one, other) not in unsettled
 
     faults: dict[NodeId, Faults] = {}
-    for transport in PathTransport:
-        failures = _group_by_node(netproxies, transport, is_credible, len(nodes) - 1)
+    for is_failed, transport in itertools.product((True, False), PathTransport):
+        failures = _group_by_node(netproxies, transport, is_credible, len(nodes) - 1, is_failed)
         for node_id, fault in _attribute(nodes, netproxies, transport, failures):
-            faults[node_id] = (*faults.get(node_id, ()), fault)
+            stored = (
+                item
+                for item in nodes[node_id].path_faults
+                if (item.transport, item.state) == (transport, fault.state)
+            )
+            faults[node_id] = (
+                *faults.get(node_id, ()),
+                hold_measurements(fault, next(stored, None)),
+            )
     return faults
 
 
@@ -150,19 +164,21 @@ def _group_by_node(
     transport: PathTransport,
     is_credible: Callable[[NodeId, NodeId], bool],
     peer_count: int,
+    is_failed: bool,
 ) -> dict[NodeId, _Failures]:
+    """Group either the failed or the lossy paths by their ends."""
     failures: dict[NodeId, _Failures] = {}
     for node_id, netproxy in netproxies.items():
         listed = {f.peer_id: f for f in netproxy.paths.failures if f.transport is transport}
         for peer_id, failure in listed.items():
-            if failure.state.is_failed and is_credible(node_id, peer_id):
+            if failure.state.is_failed == is_failed and is_credible(node_id, peer_id):
                 own = failures.setdefault(node_id, _Failures())
                 other = failures.setdefault(peer_id, _Failures())
                 own.peers[peer_id] = other.peers[node_id] = None
                 own.own.append(failure)
                 other.others.append(failure)
     for node_id, entry in failures.items():
-        has_more = bool(entry.own) and transport is not PathTransport.WIREGUARD
+        has_more = is_failed and bool(entry.own) and transport is not PathTransport.WIREGUARD
         unlisted = netproxies[node_id].paths.unlisted if has_more else 0
         entry.count = min(max(len(entry.peers), len(entry.own) + unlisted), peer_count)
     return failures
@@ -183,6 +199,11 @@ def _attribute(
         attributed = [peer_id for peer_id in entry.peers if blame[node_id] > blame[peer_id]]
         if not attributed:
             continue
+        results = (*entry.others, *entry.own)
+        peers = tuple(sorted(nodes[i].name for i in entry.peers)[:NAMED_PEERS_LIMIT])
+        if results[0].state is PathState.LOSSY:
+            yield node_id, _summarize_loss(results, peers, entry.count)
+            continue
         if len(nodes) == 2:
             # Neither side is the majority, so tasks stay with the manager.
             roles = nodes[node_id].role, nodes[attributed[0]].role
@@ -192,12 +213,11 @@ def _attribute(
             is_isolated = len(attributed) > 1
         else:
             is_isolated = entry.count > max((len(nodes) - 1) / 2, 1)
-        results = (*entry.others, *entry.own)
         ends = (node_id, *attributed) if len(attributed) == 1 else (node_id,)
         fault = PathFault(
             transport=transport,
             state=min((result.state for result in results), key=lambda s: s is not PathState.DEAD),
-            peers=tuple(sorted(nodes[i].name for i in entry.peers)[:NAMED_PEERS_LIMIT]),
+            peers=peers,
             peer_count=entry.count,
             port=Counter(result.port for result in results).most_common(1)[0][0],
             direction=_find_direction(entry),
@@ -206,6 +226,18 @@ def _attribute(
             without_netproxy=next((nodes[i].name for i in ends if i not in netproxies), ""),
         )
         yield node_id, fault
+
+
+def _summarize_loss(results: Sequence[PathResult], peers: tuple[str, ...], count: int) -> PathFault:
+    middle = len(results) // 2
+    return PathFault(
+        transport=results[0].transport,
+        state=PathState.LOSSY,
+        peers=peers,
+        peer_count=count,
+        loss_percent=sorted(result.loss_percent for result in results)[middle],
+        rtt_ms=sorted(result.rtt_ms for result in results)[middle],
+    )
 
 
 def _find_direction(entry: _Failures) -> PathDirection:

@@ -47,6 +47,8 @@ _ADDRESSES, _PORTS = 1, 2  # CTA_TUPLE_*
 _FROM_ADDRESS, _TO_ADDRESS = 1, 2  # CTA_IP_V4_*
 _PROTOCOL, _FROM_PORT, _TO_PORT = 1, 2, 3  # CTA_PROTO_*
 _TCP, _TCP_STATE, _SYN_SENT = 1, 1, b"\1"  # CTA_PROTOINFO_TCP*, TCP_CONNTRACK_SYN_SENT
+_ESTABLISHED, _HALF_CLOSED = b"\3", (b"\4", b"\5")  # TCP_CONNTRACK_{FIN,CLOSE}_WAIT
+_CLIENT_FLAGS, _CLOSED_FIRST = 4, 0x04  # CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, *_FLAG_CLOSE_INIT
 _IS_ANSWERED = 1 << 1  # IPS_SEEN_REPLY
 _BY_ADDRESS, _BY_PROTOCOL, _BY_PORT = 1 << 1, 1 << 3, 1 << 5  # CTA_FILTER_F_CTA_*
 _NESTED = 1 << 15  # NLA_F_NESTED
@@ -108,9 +110,10 @@ def delete_stale_flows(protocol: int, targets: Iterable[FlowTarget]) -> None:
         netlink.execute(drops, ignore=(errno.ENOENT,))
 
 
-def translated_flows(backends: Collection[str]) -> list[Flow]:
+def translated_flows(backends: Collection[str], *, only_open: bool = False) -> list[Flow]:
     """Return the TCP connections that DNAT forwards to one of the given backends.
 
+    With `only_open`, connections that the backend has closed or never accepted are omitted.
     Operates on the calling thread's namespace. Raises OSError.
     """
     if not backends or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):
@@ -128,6 +131,8 @@ def translated_flows(backends: Collection[str]) -> list[Flow]:
                 continue
             if backend in packed_backends and backend != address:
                 parts = dict(attributes(response[_ENDS_AT:]))
+                if only_open and not _is_open(parts.get(_STATE)):
+                    continue
                 flows.append(Flow(_ends(parts[_ORIGINAL]), _ends(parts[_REPLY]), _key(parts)))
     return flows
 
@@ -201,6 +206,14 @@ def _delete_requests(
             parts = dict(attributes(response[_ENDS_AT:]))
             if protocol != TCP or _is_unreplied(parts[_STATE]):
                 yield message(_DELETE, 0, _FAMILY, _key(parts))
+
+
+def _is_open(state: bytes | None) -> bool:
+    if state is None:
+        return False
+    tcp = dict(attributes(dict(attributes(state))[_TCP]))
+    is_closed_by_client = tcp[_TCP_STATE] in _HALF_CLOSED and tcp[_CLIENT_FLAGS][0] & _CLOSED_FIRST
+    return tcp[_TCP_STATE] == _ESTABLISHED or bool(is_closed_by_client)
 
 
 def _is_unreplied(state: bytes) -> bool:

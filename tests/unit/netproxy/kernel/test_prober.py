@@ -35,9 +35,12 @@ def test_probes_follow_a_lowered_mtu() -> None:
         target = ProbeTarget(PathKey(NodeId("n2"), VXLAN), PEER, peer_mtu=1500)
 
         def probe() -> Signal:
-            prober.send([PathProbe(target, is_thorough=True)])
+            prober.send([PathProbe(target, is_thorough=True, number=7)])
             return prober.collect().get((PEER, VXLAN), Signal.NONE)
 
         eventually(lambda: probe() == Signal.SMALL, 10.0)
         nodes.command(own, "ip", "link", "set", HOST_INGRESS, "mtu", "1300")
         eventually(lambda: Signal.FULL in probe(), 10.0)
+        pings = [response for response in prober.take_responses() if not response.is_fallback]
+        assert {(response.source, response.number) for response in pings} == {((PEER, VXLAN), 7)}
+        assert all(response.rtt_s for response in pings)

@@ -22,8 +22,8 @@ class Mesh:
         self.overlay.blocked = {(OWN, peer) for peer in self.peers}
         self.silent: dict[NodeId, float] = {}
         self._now = 0.0
-        self._prober = FakeProber(self.overlay, OWN)
         env = Mock(now=lambda: self._now, spawn=lambda name, work: work.close())
+        self._prober = FakeProber(self.overlay, OWN, env)
         self.monitor = PathMonitor(env, OWN)
         self.monitor._prober, self.monitor.on_round = self._prober, self._record
         own = build_snapshot().nodes[OWN]

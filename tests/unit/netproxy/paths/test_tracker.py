@@ -187,6 +187,10 @@ def test_backends_are_the_best_tasks_for_the_transport() -> None:
     assert list(select_backends(tasks, VAULT, avoided)) == [tasks[1]]
     avoided[key(2, WIREGUARD)] = PathState.DEAD
     assert list(select_backends(tasks, VAULT, avoided)) == [*tasks]
+    avoided = {key(1): PathState.LOSSY}
+    assert list(select_backends(tasks, INGRESS, avoided)) == [tasks[1]]
+    avoided[key(2)] = PathState.SMALL_ONLY
+    assert list(select_backends(tasks, INGRESS, avoided)) == [tasks[0]]
 
 
 def test_task_of_unknown_health_is_used_only_without_a_reachable_healthy_task() -> None:

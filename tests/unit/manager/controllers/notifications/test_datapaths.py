@@ -53,7 +53,7 @@ def test_notification_and_recovery(shell: Shell, inbox: Inbox) -> None:
     set_faults(shell, FAULT)
     assert TEXT in expect(shell, inbox, 30, "Node w1 is isolated from other nodes")
     set_faults(shell)
-    expect(shell, inbox, 30, "Node w1 has no failed data paths anymore")
+    expect(shell, inbox, 30, "Node w1 has no failed or lossy data paths anymore")
 
 
 def test_lost_node_is_one_message(shell: Shell, inbox: Inbox) -> None:

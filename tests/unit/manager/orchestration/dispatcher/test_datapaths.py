@@ -65,6 +65,29 @@ class Cluster:
         return {node_id: faults[0].is_isolated for node_id, faults in self.find().items()}
 
 
+def test_lossy_node_is_not_isolated_and_its_fault_is_steady() -> None:
+    cluster = Cluster(5)
+
+    def report(loss_percent: int) -> Faults:
+        lossy = PathResult(peer_id=N1, state=PathState.LOSSY, loss_percent=loss_percent, rtt_ms=300)
+        for node_id in cluster.netproxies.keys() - {N1}:
+            netproxy = cluster.netproxies[node_id]
+            cluster.netproxies[node_id] = replace(netproxy, paths=PathReport(failures=(lossy,)))
+        return cluster.find()[N1]
+
+    faults = report(25)
+    assert cluster.summarize() == {N1: False}
+    assert describe_fault("n1", faults[0]) == (
+        "about 25% of round trips are lost between n1 and n0, n2, n3, n4 over VXLAN (round-trip "
+        "time 300 ms): a link is probably congested or faulty"
+    )
+    suspects = datapaths.list_suspects(cluster.netproxies.values()).nodes
+    assert [suspect.node_id for suspect in suspects if suspect.is_lossy] == [N1]
+    datapaths.record_faults(cluster.view, {N1: faults})
+    assert report(34) == faults
+    assert report(60)[0].loss_percent == 60
+
+
 def test_one_cut_node_is_one_fault_and_the_first_suspect() -> None:
     cluster = Cluster(100)
     for node_id in cluster.netproxies.keys() - {N1}:

@@ -192,9 +192,13 @@ FIELDS: dict[str, dict[Rule, str]] = {
         SCALAR: "has_labels",
         NESTED: "position",
     },
-    "PathReport": {NESTED: "failures", VALIDATED: "unlisted"},
+    "PathReport": {NESTED: "failures relays", VALIDATED: "unlisted"},
     "PathCheck": {NESTED: "results", RELAYED: "problems"},
-    "PathResult": {MATCHED: "peer_id", VALIDATED: "port", SCALAR: "transport state is_received"},
+    "PathResult": {
+        MATCHED: "peer_id",
+        VALIDATED: "port loss_percent rtt_ms",
+        SCALAR: "transport state is_received",
+    },
     "NetproxyApplied": {SCALAR: "version", NESTED: "errors"},
     "NetproxyError": {
         BOUNDED: "message service_name",
