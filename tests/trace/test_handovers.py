@@ -80,13 +80,13 @@ class Client:
         self.seen: dict[str, list[str]] = {entry: [] for entry in entries}
         self._stage, self._check = stage, stage.store.on_commit
         stage.store.on_commit = self._look
-        self._look(())
+        self._look([])
 
     @property
     def services(self) -> list[ServiceEndpoints]:
         return list(self.feed._services.present.values())
 
-    def _look(self, changes: Sequence[Change]) -> None:
+    def _look(self, changes: list[Change]) -> None:
         self._check(changes)
         self.feed.apply(self._stage.store.tables, changes, self.feed.version + 1)
         for entry, seen in self.seen.items():
@@ -409,7 +409,7 @@ def test_a_new_service_may_publish_the_port_of_one_that_is_being_removed(stage: 
 
 
 def test_a_plan_lists_the_handovers(stage: Stage) -> None:
-    fields = {"ports": (HTTP,), "routes": (ROUTE,)} | KINDS["alias"][1]
+    fields: dict[str, Any] = {"ports": (HTTP,), "routes": (ROUTE,)} | KINDS["alias"][1]
     start(stage, [], app("web", **fields), app("db", mounts=(DATA,)))
     spec = shop(app("site", **fields), app("postgres", mounts=(DATA,)), networks=NETWORKS)
     assert sorted(map(describe_handover, stage.plan(spec, prune=True).handovers)) == [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -11,8 +12,9 @@ from typing import Any
 import pytest
 
 from skep.cli.errors import Exit
+from skep.domain.spec.service import Protocol, ServiceSpec, StackSpec
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import CommandFailed
+from tests.support.netcluster import CommandFailed, ingress
 from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
 
 pytestmark = pytest.mark.process
@@ -82,7 +84,6 @@ class Visitor:
         assert changing.result().returncode == code, changing.result().stderr
         self._site.net.settle()
         assert set(self._visit().values()) == {last}
-        print(seen)
         return set(seen) | {last}
 
     def deploy(self, last: str, code: int = 0, **services: dict[str, Any]) -> set[str]:
@@ -114,3 +115,29 @@ def test_a_proxy_takes_over_from_the_service_that_it_depends_on(site: Site) -> N
     web = app("old") | policy | {"x-http": "other.test"}
     assert visitor.deploy("new", web=web, proxy=proxy) == {"old", "new"}
     assert Browser("other.test").get(site.routers[0]).version == "old"
+
+
+def test_a_udp_client_follows_a_rename_without_losing_a_datagram(site: Site) -> None:
+    port = site.net.port()
+    specs = [site.net.spec(name, publish=[ingress(port, Protocol.UDP)]) for name in ("old", "new")]
+
+    def deploy(spec: ServiceSpec) -> None:
+        site.sdk.stacks.deploy(StackSpec(name="datagrams", services=(spec,)), prune=True)
+        site.sdk.stacks.wait("datagrams", timeout_s=WAIT_S)
+        site.net.settle()
+
+    def ask() -> str:
+        udp.send(b"hello")
+        return udp.recv(1024).split()[0].decode()
+
+    deploy(specs[0])
+    with socket.socket(type=socket.SOCK_DGRAM) as udp, ThreadPoolExecutor() as pool:
+        udp.settimeout(10.0)
+        udp.connect((site.routers[0], port))
+        assert ask() == f"{specs[0].name}.1"
+        renaming = pool.submit(deploy, specs[1])
+        while not renaming.done():
+            ask()
+        renaming.result()
+        site.sdk.wait_removed([specs[0].name], timeout_s=WAIT_S)
+        assert ask() == f"{specs[1].name}.1"

@@ -65,8 +65,8 @@ def _find_previous(view: View, task: Task) -> Revision | None:
     if service is None or task.revision != service.task_revision:
         return None
     if service.update is None:
-        old = next(iter(list_pruned_predecessors(view, service)), None)
-        return old and view.get(Revision, revision_id(old.id, old.task_revision))
+        olds = list_pruned_predecessors(view, service)
+        return view.get(Revision, revision_id(olds[0].id, olds[0].task_revision)) if olds else None
     base = view.get(Revision, revision_id(service.id, service.update.base_revision))
     return base and view.get(Revision, revision_id(service.id, base.task_revision or base.number))
 

@@ -27,7 +27,7 @@ _SUMMARIES = {
 class TaskRejected(Rejected):
     """A task cannot run, for a reason that has a known remedy."""
 
-    def __init__(self, message: str, cause: Cause, *, field: str = "") -> None:
+    def __init__(self, message: Text, cause: Cause, *, field: str = "") -> None:
         super().__init__(message, field=field)
         self.cause = cause
 
