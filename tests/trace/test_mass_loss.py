@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.mass_loss import is_mass_loss
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Task
@@ -69,7 +70,7 @@ def start(stage: Stage, *specs: Any) -> None:
 def lose(stage: Stage, *names: str) -> None:
     for node_id in (stage.node(name).id for name in names):
         stage.store.commit(
-            lambda tx, i=node_id: set_state(tx, NodeId(i), NodeState.DOWN, "", is_mass_loss=True)
+            partial(set_state, node_id=node_id, state=NodeState.DOWN, reason="", is_mass_loss=True)
         )
     stage.run()
 
@@ -95,7 +96,7 @@ def get_condition(stage: Stage) -> State:
 
 
 def count_tasks(stage: Stage) -> int:
-    return stage.store.tables.count(Task)
+    return len(stage.tasks())
 
 
 def test_everything_is_replaced_within_three_minutes(stage: Stage) -> None:

@@ -375,7 +375,7 @@ class PullCache(ReadOnly):
 
     async def _read(self, image: _Image, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         """Stream a blob from the first source that has it; see `transfers.Source`."""
-        problems = []
+        problems: list[str] = []
         await self._locate(image)
         for source, content in self._candidate_sources(image, digest, offset):
             has_data = False

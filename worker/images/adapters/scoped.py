@@ -100,7 +100,7 @@ class ScopedBlobs:
     def verify(self, digest: str) -> bool:
         """Return whether a blob is in this scope and matches its digest. Delete it if corrupt."""
         try:
-            with self.open(digest) as file:
+            with self._find(digest).open("rb") as file:
                 actual = hashlib.file_digest(file, "sha256").hexdigest()
         except FileNotFoundError:
             return False

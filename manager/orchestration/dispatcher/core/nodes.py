@@ -148,8 +148,12 @@ def _cached_images_on(view: View, node_id: NodeId) -> Iterator[AssignedImage]:
     for image in view.all(CachedImage):
         for copy in (copy for copy in image.copies if copy.node_id == node_id):
             row = None if copy.is_complete else view.named(Registry, image.credentials_name)
-            login = row and RegistryCredentials(
-                server=row.name, username=row.username, password=row.password
+            login = (
+                None
+                if row is None
+                else RegistryCredentials(
+                    server=row.name, username=row.username, password=row.password
+                )
             )
             yield AssignedImage(
                 id=image.id,
