@@ -345,3 +345,10 @@ def test_routers_reach_tasks_on_both_sides_of_a_nat(topology: Topology) -> None:
     eventually(lambda: serves(m1, "m1") and serves(w1, "w1"), 30.0, "routers avoid the cut path")
     topology.routers[w1].heal()
     eventually(lambda: serves(m1, "m1", "w1") and serves(w1, "m1", "w1"), CONVERGE_S, "recovery")
+
+    # Tasks that use nftables for their return path must follow too.
+    w1.shell("""sed -i '1s/{/{"ports": "nft",/' /etc/skep/netproxy.json""")
+    w1.shell("systemctl restart skep-netproxy")
+    m1.skep("service", "update", "--force", "shop_web")
+    m1.skep("cluster", "update", "--ingress-subnet", "auto")
+    eventually(lambda: serves(m1, "m1", "w1") and serves(w1, "m1", "w1"), 30.0, "a new subnet")
