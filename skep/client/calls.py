@@ -111,7 +111,7 @@ class Caller:
     async def call_slow(
         self, method: str, request: Struct, response_type: type[R], *, deadline_s: float
     ) -> R:
-        """Like `call`, for a method that waits for an external server. One attempt may take all
+        """Like `call`, for a method that waits for another machine. One attempt may take all
         of `deadline_s`.
         """
         # Select a responsive manager first, because a hung one would consume the deadline.

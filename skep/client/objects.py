@@ -1163,4 +1163,7 @@ class Networks(ResourceClient):
             FailedPrecondition: The task is not assigned to a node, or has terminated.
         """
         request = DiagnoseNetworkRequest(name=name, from_task=from_task)
-        return await self._caller.call("DiagnoseNetwork", request, DiagnoseNetworkResponse)
+        # The manager waits several seconds for nodes and managers that do not respond.
+        return await self._caller.call_slow(
+            "DiagnoseNetwork", request, DiagnoseNetworkResponse, deadline_s=self._caller.deadline_s
+        )
