@@ -98,3 +98,20 @@ def test_connections_to_removed_node_are_reset_immediately() -> None:
         running.cancel()
 
     in_simulation(run)
+
+
+def test_lost_node_on_a_poor_path_gets_longer_to_respond() -> None:
+    async def run(env: Env) -> None:
+        plane = FakeDataplane()
+        plane.unresponsive = {N2}
+        prober = DeadNodeProber(env, ME, cast("Dataplane", plane), lambda node_id: 8.0)
+        prober.set_snapshot(SNAPSHOT)
+        running = env.spawn("losses", prober.run())
+        prober.report((N2,))
+        await asyncio.sleep(PROBE_TIMEOUT_S + 7.0)
+        assert plane.calls == []
+        await asyncio.sleep(2.0)
+        assert [call[:2] for call in plane.calls] == [("reset", N2)]
+        running.cancel()
+
+    in_simulation(run)

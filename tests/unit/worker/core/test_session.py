@@ -512,3 +512,11 @@ def test_deadlines_grow_while_managers_are_too_busy() -> None:
         now = due + MAX_BACKOFF_S
         core.step(now, TimerFired(now))
     assert waits == [5.0, 10.0, 20.0, 20.0]
+
+
+def test_connect_deadline_follows_the_round_trip_time() -> None:
+    core = in_session()
+    core.step(0.0, TimerFired(0.0))
+    core.step(0.6, FrameReceived(core.connection, LeaderMessage(heartbeat=Heartbeat(number=1))))
+    effects = core.step(1.0, DescriptionChanged(NodeDescription(hostname="other")))
+    assert [effect.deadline_s for effect in effects if isinstance(effect, Connect)] == [3.0]
