@@ -18,7 +18,7 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.options.option import with_value
 from skep.domain.rows.sleep import SleepStatus
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import HealthCheck, ServiceSpec
 from skep.netproxy.sleep.core import rules
 from skep.netproxy.sleep.gate import HELD_LIMIT
 from tests.support import sleepyweb
@@ -140,17 +140,20 @@ def test_an_exec_session_keeps_a_service_awake(site: Sleepers, tmp_path: Path) -
 def test_clients_get_an_error_if_no_task_starts(site: Sleepers) -> None:
     broken = with_value(site.spec("broken", wake_s=3), "task.run.command", ("no-such-program",))
     deaf = site.spec("deaf", delay_s=3600.0, wake_s=5)
-    site.start_asleep(broken, deaf)
+    check = HealthCheck(test=("CMD", "true"))
+    healthy = with_value(site.spec("healthy", delay_s=3600.0, wake_s=5), "task.run.health", check)
+    site.start_asleep(broken, deaf, healthy)
 
     def fail(spec: ServiceSpec, entry: str) -> None:
         with pytest.raises(ConnectionError, match="502" if entry == "host" else "reset"):
             site.post(spec, entry)
 
-    run_each(fail, [broken] * 3 + [deaf] * 3, ENTRIES * 2)
+    run_each(fail, [broken] * 3 + [deaf] * 3 + [healthy] * 3, ENTRIES * 3)
     why = partial(site.net.cluster.skep, "service", "why")
     eventually(lambda: "no task was ready within the wake timeout" in why(broken.name), WITHIN_S)
     assert "no-such-program" in why(broken.name)
     assert f"not listening on port {TARGET}" in why(deaf.name)
+    eventually(lambda: f"no task accepted them on port {TARGET}" in why(healthy.name), WITHIN_S)
 
 
 def test_a_thousand_connections_pass_a_small_accept_queue(site: Sleepers) -> None:
