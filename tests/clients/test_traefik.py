@@ -69,9 +69,9 @@ def test_all_tasks_have_a_route(docker: Docker, traefik: Traefik) -> None:
         *labels,
     )
     docker("service", "create", "-d", "--name", "web", *options, BUSYBOX, *SERVER)
-    eventually(lambda: traefik.servers() == addresses(docker, 2), SETTLED_S)
+    eventually(lambda: [] != traefik.servers() == addresses(docker, 2), SETTLED_S)
     docker("service", "scale", "-d", "web=3")
-    eventually(lambda: traefik.servers() == addresses(docker, 3), SETTLED_S)
+    eventually(lambda: [] != traefik.servers() == addresses(docker, 3), SETTLED_S)
     docker("service", "rm", "web")
     eventually(lambda: not traefik.servers(), SETTLED_S)
 
