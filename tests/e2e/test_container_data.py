@@ -107,7 +107,7 @@ def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
     rejected = site.deploy("shop", file.replace("NAME", "postgres"))
     assert (rejected.returncode, "deploy with --prune" in rejected.stderr) == (5, True)
     notes = site.deployed("shop", file.replace("NAME", "postgres"), "--prune")
-    assert "shop_postgres replaces shop_db" in notes
+    assert "shop_postgres takes over the data from shop_db" in notes
     site.skep("stack", "rm", "shop")
     site.deployed("shop", file.replace("NAME", "postgres"))
     assert site.inside("shop_postgres.1", read) == "image\nspec\n"
