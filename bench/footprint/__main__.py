@@ -65,7 +65,7 @@ def measure(effort: Effort, options: argparse.Namespace) -> Iterator[Row]:
                 samples = _observe(names, effort)
                 for role in MAX_MEMORY_RATIOS:
                     by_side = {name: samples[getattr(side, role)] for name, side in sides.items()}
-                    yield from _report(role, stage, by_side)
+                    yield from _report(role, stage, by_side, options.max_ratio)
 
 
 def _settle(cluster: Cluster, effort: Effort) -> None:
@@ -93,14 +93,16 @@ def _observe(machines: Sequence[str], effort: Effort) -> dict[str, list[Sample]]
     return samples
 
 
-def _report(role: str, stage: str, samples: Mapping[str, Sequence[Sample]]) -> Iterator[Row]:
+def _report(
+    role: str, stage: str, samples: Mapping[str, Sequence[Sample]], max_ratio: float | None
+) -> Iterator[Row]:
     memory = {side: _median_memory(series) for side, series in samples.items()}
     cpu = {side: series[-1].cpu_percent_since(series[0]) for side, series in samples.items()}
     tasks = STAGES[stage]
     node = f"{role}, router, {tasks} task{'s' * (tasks > 1)}" if tasks else f"{role}, no tasks"
     for metric, unit, usage, skep_limit, machine_limit in (
-        ("PSS", "MB", memory, MAX_MEMORY_RATIOS[role], None),
-        ("CPU", "%", cpu, None, MAX_CPU_RATIOS.get((role, stage))),
+        ("PSS", "MB", memory, max_ratio or MAX_MEMORY_RATIOS[role], None),
+        ("CPU", "%", cpu, max_ratio, max_ratio or MAX_CPU_RATIOS.get((role, stage))),
     ):
         label = f"{node}: {metric} of"
         yield with_max_ratio(_compare(f"{label} Skep", unit, usage, BEFORE, SKEP), skep_limit)
@@ -127,6 +129,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--package", metavar="COMMIT|DEB", help="default: build the working tree")
     parser.add_argument("--beside", metavar="COMMIT|DEB", help="an earlier build to compare with")
+    parser.add_argument("--max-ratio", type=float, help="the target for all ratios to that build")
     parser.add_argument("--only", nargs="+", choices=STAGES, help="the stages to measure")
     parser.add_argument("--no-swarm", action="store_true", help="do not compare with Swarm")
     parser.add_argument("--save", action="store_true", help="update the table in docs/")
