@@ -28,6 +28,7 @@ from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.operator_services import has_host_port, is_as_acknowledged
 from tests.sim.cluster.plane import targets
 from tests.sim.environment.identities import new_authority
+from tests.sim.environment.nemesis import FAMILY_SHARE, Nemesis
 from tests.sim.environment.world import Violation, World
 
 STORM_S = 30.0
@@ -38,6 +39,7 @@ CONVERGED_WITHIN_S = 100.0
 POLL_INTERVAL_S = 0.5
 # Fraction of worlds that end by removing everything, which is slow and varies little.
 TEARDOWN_PROBABILITY = 0.1
+DAEMON_FAULTS = 6
 
 
 async def storm(world: World) -> None:
@@ -77,13 +79,26 @@ async def _storm(
         operator.has_hooks = has_hooks
         if has_mass_loss:
             nemesis.later(STORM_S / 3, lambda: lose_most_workers(cluster, nemesis))
+        _schedule_daemon_faults(cluster, nemesis)
         await nemesis.run(STORM_S)
         nemesis.heal()
         for worker in cluster.workers:
             worker.host.behavior = TaskBehavior()
+            worker.host.daemon.resume()
             calm_plane(worker.plane_behavior)
         await converge(cluster, operator)
         await empty(cluster, operator)
+
+
+def _schedule_daemon_faults(cluster: SimCluster, nemesis: Nemesis) -> None:
+    """Stop or suspend Docker daemons, or make them forget their containers, during a storm."""
+    rng = cluster.world.rng("daemons")
+    if not cluster.has_storage or rng.random() >= FAMILY_SHARE:
+        return
+    for _ in range(rng.randint(1, DAEMON_FAULTS)):
+        daemon, start_s = rng.choice(cluster.workers).host.daemon, rng.uniform(0.0, STORM_S)
+        nemesis.later(start_s, rng.choice((daemon.stop, daemon.hang, daemon.forget)))
+        nemesis.later(start_s + rng.uniform(1.0, STORM_S), daemon.resume)
 
 
 async def calm(world: World) -> None:
