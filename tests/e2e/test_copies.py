@@ -148,18 +148,16 @@ def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:
     assert [entry.name for entry in path.iterdir()] == ["new"]
 
 
-def test_a_container_that_the_engine_forgets_stays_the_only_writer(site: Site) -> None:
+def test_a_container_that_the_engine_forgets_exits_before_its_replacement_starts(
+    site: Site,
+) -> None:
     line = "while :; do hostname >>/data/writers; sleep 0.02; done"
     site.deploy("kept", "data:/data", command=["sh", "-c", line], stop_grace_period="1s")
     (container,) = (row for row in site.list_containers() if "kept" in row["Names"][0])
     pid = site.engine.inspect(container["Id"])["State"]["Pid"]
-    log = site.cluster.home / "default/logs/w1.agent.log"
-    task_id = container["Labels"]["com.docker.swarm.task.id"]
     site.engine.forget_containers()
-    eventually(lambda: f"task={task_id} state=running" in log.read_text(), WITHIN_S, "the listing")
-    assert [row["id"] for row in site.cluster.running("kept_db")] == [task_id]
-    assert is_alive(pid)
-    site.skep("service", "restart", "kept_db")
+    eventually(site.list_containers, WITHIN_S, "the replacement runs")
     assert not is_alive(pid)
+    site.skep("stack", "wait", "kept")
     assert len(site.inside("kept", "uniq /data/writers").split()) == 2
     site.skep("stack", "rm", "--volumes", "--force", "kept")

@@ -162,7 +162,7 @@ def test_a_forgotten_container_keeps_its_storage_until_it_is_stopped(tmp_path: P
             await bench.run(task_id, *STUBBORN, mounts=(DATA,))
         known, lost = await pid_of(bench, T1), await pid_of(bench, T2)
         await asyncio.to_thread(engine.forget_containers)
-        await eventually(lambda: bench.engine._get(T1).is_unlisted)
+        await eventually(lambda: bench.engine.list_unlisted() == {T1, T2})
         with pytest.raises(Retryable, match="no longer lists the container"):
             await bench.engine.probe(T1, HealthCheck(test=("CMD", "true")))
 

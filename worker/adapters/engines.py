@@ -94,6 +94,7 @@ class Engines:
             copies=self._create_copy_stores(env),
             pings={} if self.docker is None else {self.docker.name: self.docker.ping},
             list_running=None if self.docker is None else self.docker.list_running,
+            list_unlisted=frozenset if self.docker is None else self.docker.list_unlisted,
         )
 
     def _create_copy_stores(self, env: Env) -> dict[str, CopyStore]:

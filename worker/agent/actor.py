@@ -148,6 +148,8 @@ class AgentRuntime:
     """Tests whether an engine responds, for each engine that has a daemon."""
     list_running: ListRunning | None = None
     """Asks the kernel which container tasks have processes."""
+    list_unlisted: Callable[[], frozenset[TaskId]] = frozenset
+    """Returns the running tasks whose containers their engine did not list last time."""
 
 
 @dataclass

@@ -31,7 +31,13 @@ from skep.worker.copies.jobs import CheckedJobs
 from skep.worker.copies.strays import StrayTasks
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.events import ChecksExpired, ProcessesKilled, TaskAbandoned, VolumesLost
+from skep.worker.core.events import (
+    ChecksExpired,
+    ListingChanged,
+    ProcessesKilled,
+    TaskAbandoned,
+    VolumesLost,
+)
 from skep.worker.core.held_tasks import list_held_tasks
 from skep.worker.core.outages import StallDetector
 from skep.worker.core.session import (
@@ -170,6 +176,10 @@ class Agent:
         if any(machine.has_expired_checks(now) for machine in tasks):
             with contextlib.suppress(InboxFull):
                 self._inbox.send(ChecksExpired())
+        unlisted = self._runtime.list_unlisted()
+        if unlisted != {task.assignment.task.id for task in tasks if task.status.is_unlisted}:
+            with contextlib.suppress(InboxFull):
+                self._inbox.send(ListingChanged(unlisted))
         waiting_at = self.view.messages if len(self._inbox) else None
         reason, task_ids = self._stalls.check(core.list_unsaved(), tasks, waiting_at)
         self.outages.record(AGENT, reason, PERIOD_S, task_ids)

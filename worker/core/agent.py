@@ -27,6 +27,7 @@ from skep.worker.core.events import (
     EventTime,
     LeaderChecked,
     LeaveSession,
+    ListingChanged,
     MessageReceived,
     ProcessesKilled,
     RaiseTerm,
@@ -144,6 +145,10 @@ class AgentCore:
             case ProcessesKilled(counts):
                 for task_id in counts.keys() & self._tasks.keys():
                     effects = self._tasks[task_id].record_oom_kills(at, counts[task_id])
+                    self._collect_effects(at, task_id, effects)
+            case ListingChanged(unlisted):
+                for task_id, listed in tuple(self._tasks.items()):
+                    effects = listed.set_unlisted(at, is_unlisted=task_id in unlisted)
                     self._collect_effects(at, task_id, effects)
             case ChecksExpired():
                 for task_id, overdue in tuple(self._tasks.items()):

@@ -182,6 +182,13 @@ class LeaderChecked:
 
 
 @dataclass(frozen=True, slots=True)
+class ListingChanged:
+    """These are now the running tasks whose containers their engine does not list."""
+
+    unlisted: frozenset[TaskId]
+
+
+@dataclass(frozen=True, slots=True)
 class ChecksExpired:
     """Some checks have gone without a result for too long."""
 
@@ -189,6 +196,7 @@ class ChecksExpired:
 AgentEvent = (
     TaskEvent
     | ChecksExpired
+    | ListingChanged
     | SessionOpened
     | SessionClosed
     | MessageReceived

@@ -2,7 +2,8 @@
 
 Tasks in one slot share volumes and other resources that only one process can use at a time, so a
 node runs them sequentially. The exceptions are start-first updates and jobs with overlapping runs,
-where both tasks are desired and differ in revision or run.
+where both tasks are desired and differ in revision or run, and the replacement of a container that
+its engine has lost.
 
 A slot is identified by its service's name, because a service that is removed and recreated has the
 same volumes.
@@ -54,9 +55,15 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
         if task.name != new_task.name or old is new or not old.may_run:
             continue
         is_same = (task.revision, task.run) == (new_task.revision, new_task.run)
-        if old.should_stop or is_same:
+        if old.should_stop or (is_same and not _may_outlive_start(old)):
             return task.id
     return None
+
+
+def _may_outlive_start(old: TaskMachine) -> bool:
+    """Return whether a task is being replaced start-first because its engine has lost it."""
+    spec, task = old.assignment.spec, old.assignment.task
+    return old.status.is_unlisted and not (spec.task.is_exclusive or forbids_overlap(spec, (task,)))
 
 
 def _has_unrecorded_volumes(new: TaskMachine) -> bool:

@@ -271,6 +271,12 @@ class TaskMachine:
             self._set_status(changed)
         return self._flush(at)
 
+    def set_unlisted(self, at: EventTime, *, is_unlisted: bool) -> list[TaskEffect]:
+        """Record whether the engine has lost track of the container, so that it is replaced."""
+        if not self.is_finished:
+            self._update_status(is_unlisted=is_unlisted)
+        return self._flush(at)
+
     def has_expired_checks(self, now: float) -> bool:
         """Return whether `expire_checks` is due."""
         return any(map(self._is_checking, self._checks.list_overdue(now)))
@@ -678,6 +684,7 @@ class TaskMachine:
     def _finish(self, at: EventTime, final: FinalStatus) -> None:
         changes = {"reason": final.reason, "error": final.error, "exit_code": final.exit_code}
         changes |= {"pid": None, "is_leader": False, "check_error": "", "is_health_unknown": False}
+        changes["is_unlisted"] = False
         self._transition(at, final.state, final.why, **changes, cause=final.cause)
         self._calls.finish()
 

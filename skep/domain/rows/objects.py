@@ -445,6 +445,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """For a task without a check, whether it listens. This determines `is_ready`."""
     stop_check: StopCheckResult | None = None
     """The last reported result of the safe-to-stop check. See `Task.stop_check_result`."""
+    is_unlisted: bool = False
+    """Whether the task is running although its engine has lost track of its container."""
 
     @property
     def is_unready(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from skep.manager.orchestration.orchestrator.core import snapshot
 from skep.worker.copies.strays import StrayTasks
 from skep.worker.core import task
 from skep.worker.engine import supervision
@@ -39,6 +40,12 @@ PROCESSES = {
     ),
     "a task that its engine has forgotten is not finished": Ablation(
         _ask_engine_about_exits, "forgetful-engine", range(1), (ALIVE_BUT_FINISHED,)
+    ),
+    "a task that its engine has forgotten is replaced": Ablation(
+        lambda patch: patch.setattr(snapshot, "_find_unlisted", lambda _: None),
+        "forgetful-engine",
+        range(1),
+        (NOT_STOPPED,),
     ),
     "a task is stopped without its engine": Ablation(
         _signal_through_engine, "unavailable-engine", range(1), (NOT_STOPPED,)

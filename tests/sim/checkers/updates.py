@@ -436,6 +436,7 @@ class UpdateChecker:
             task.slot != old.slot and is_serving(task) for task in self._tasks[service.id].values()
         )
         hands_over = has_peer and is_numbered(self._spec_of(service, old))
+        must_leave |= old.status.is_unlisted
         return must_leave and (hands_over or self._forbids_overlap(service, old))
 
     def _spec_of(self, service: Service, task: Task) -> ServiceSpec:

@@ -344,7 +344,8 @@ class SimCluster:
                 if core is not None and (newer := core.task(new.id)) is not None:
                     # The whole slot is being removed while the newer task starts.
                     is_handover |= newer.should_stop
-                is_handover &= (old.revision, old.run) != (new.revision, new.run)
+                is_lost = old.id in peer.host.list_unlisted()
+                is_handover &= is_lost or (old.revision, old.run) != (new.revision, new.run)
                 if running.spec.task.is_exclusive or (peer is worker and not is_handover):
                     self.world.problem(
                         f"violation: {new.id} ({new.name}) starts on {worker.name} alongside "

@@ -194,6 +194,11 @@ class EngineHost:
             if task.is_recorded
         ]
 
+    def list_unlisted(self) -> frozenset[TaskId]:
+        """Return the running containers that the daemon has forgotten."""
+        ids = (task.assignment.task.id for task in self._list_containers() if task.is_recorded)
+        return frozenset(ids) - self.daemon.containers
+
     def list_stray_mounts(self) -> list[ForeignMount]:
         """Return the mounts of the other running containers."""
         return [

@@ -257,6 +257,7 @@ class Worker:
                 },
                 pings={DOCKER: engines[DOCKER].reach} if DOCKER in engines else {},
                 list_running=self.host.list_running,
+                list_unlisted=self.host.list_unlisted,
                 read_metrics=MetricsReader(env, lambda: agent.tasks, self._cpu, self._router).read,
             ),
             first_of(died),

@@ -19,7 +19,7 @@ from tests.sim.scenarios.updates import start_cluster
 
 DEAD_BUT_SERVING = "a task without processes is still serving"
 ALIVE_BUT_FINISHED = "a task with processes is reported as finished"
-NOT_STOPPED = "a task was not stopped without its engine"
+NOT_STOPPED = "a task that must stop is still running"
 REPEATED = "a job that had succeeded was not completed"
 REPORTED_S = 1.0
 # Longer than the databases' grace period, and than their replacement takes.
@@ -60,14 +60,14 @@ async def unavailable_engine(world: World) -> None:
 
 
 async def forgetful_engine(world: World) -> None:
-    """The daemon forgets a running database, which is then updated."""
+    """The daemon forgets a running database, which must then be replaced without an overlap."""
     with errors_are_problems(world):
         databases, old = await _create_database(world)
         databases.home.host.daemon.forget()
-        await asyncio.sleep(3 * REPORTED_S)
-        if _read_task(databases.cluster, old).is_terminal:
+        await asyncio.sleep(REPORTED_S)
+        if _read_task(databases.cluster, old).is_terminal and old in databases.home.host.running():
             world.problem(f"violation: {ALIVE_BUT_FINISHED}")
-        await databases.for_each(databases.client.services.restart)
+        await asyncio.sleep(STOPPED_S)
         await _expect_replacement(databases, old)
 
 

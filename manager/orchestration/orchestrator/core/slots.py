@@ -122,7 +122,7 @@ def is_progressing(task: Task) -> bool:
     return (
         task.desired_state is DesiredState.RUNNING
         and task.lost_at_ns is None
-        and not task.is_terminal
+        and not (task.is_terminal or task.status.is_unlisted)
         and not task.steady_after_ns
     )
 

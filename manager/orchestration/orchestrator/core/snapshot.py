@@ -18,6 +18,7 @@ from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
 from skep.domain.rows.outages import NodeOutage, OutageStage
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DisruptionBudget, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
@@ -279,7 +280,7 @@ class Snapshot:
         is_crowded = (node.id, task.slot) in self._crowded
         crowded = "too many replicas on the node" if is_crowded else None
         outage = "engine unavailable" if node.outages and self._must_escape(task) else None
-        return self.unfit_reason(node, task.revision) or crowded or outage
+        return self.unfit_reason(node, task.revision) or crowded or outage or _find_unlisted(task)
 
     def find_engine_outage(self, task: Task) -> NodeOutage | None:
         """Return the confirmed outage of a task's engine on its node, if there is one."""
@@ -291,7 +292,8 @@ class Snapshot:
     def _must_escape(self, task: Task) -> bool:
         """Return whether a task must leave its node because its engine is unavailable."""
         outage = self.find_engine_outage(task)
-        if outage is None or task.is_terminal:
+        # A task that awaits its exit code may have finished work that must not be repeated.
+        if outage is None or task.is_terminal or task.status.reason is TaskReason.EXIT_PENDING:
             return False
         if not _has_process(task):
             return not self.is_pinned(task)
@@ -322,7 +324,7 @@ class Snapshot:
     def may_stay(self, task: Task) -> bool:
         """Return whether a task of the current revision is neither lost nor due for eviction."""
         if task.node_id in self._eligible_nodes and task.lost_at_ns is None and not self._crowded:
-            return True
+            return _find_unlisted(task) is None
         return self.loss_reason(task) is None and self.eviction_reason(task) is None
 
     @functools.cached_property
@@ -455,6 +457,12 @@ class Snapshot:
             slot=slot,
             pinned_node_id=pinned_node_id,
         )
+
+
+def _find_unlisted(task: Task) -> str | None:
+    """Return the reason to replace a container that blocks once nothing reads its output."""
+    is_replaceable = not (task.run or task.origin or task.pinned_node_id or task.is_terminal)
+    return "engine lost its container" if task.status.is_unlisted and is_replaceable else None
 
 
 def _has_process(task: Task) -> bool:

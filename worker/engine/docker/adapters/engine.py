@@ -389,6 +389,10 @@ class DockerEngine:
         """Return the tasks that have processes, without using the engine."""
         return await self._tasks.list_running()
 
+    def list_unlisted(self) -> frozenset[TaskId]:
+        """Return the running tasks that were missing from the engine's last listing."""
+        return frozenset(t.record.task_id for t in self._tasks if t.is_unlisted and t.is_running)
+
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = self._get(task_id)
         if task.record.is_reclaimed:

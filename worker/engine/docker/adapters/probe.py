@@ -70,7 +70,7 @@ async def run(
     except ApiError as error:
         if error.status == NOT_FOUND:
             # The container may be running nevertheless.
-            raise Retryable(f"{UNLISTED}; restart the service to replace it") from error
+            raise Retryable(UNLISTED) from error
         if error.status == CONFLICT:
             return NOT_RUNNING
         raise translate_error(error, "failed to run health check") from error

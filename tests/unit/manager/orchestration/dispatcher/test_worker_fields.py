@@ -126,7 +126,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id check_error",
         SCALAR: "since_ns reason exit_code pid is_healthy has_image_check memory_kills "
-        "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness listening",
+        "memory_killed_at_ns is_exit_unobserved is_ready is_leader awaits_readiness listening "
+        "is_unlisted",
         NESTED: "cause stop_check",
     },
     "StopCheckResult": {MATCHED: "number", SCALAR: "is_safe elapsed_ns", BOUNDED: "message"},
