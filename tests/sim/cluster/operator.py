@@ -323,9 +323,16 @@ class Operator:
             await self._replace_bad_release(caller, view)
         elif status is not None and status.state in PAUSED:
             await self._update(caller, spec)
+        elif status is not None and status.failed_slots and self._may_retry(view):
+            await self._update(caller, with_release(spec, f"retry{status.revision}"))
         else:
             return view.is_converged
         return False
+
+    def _may_retry(self, view: ServiceView) -> bool:
+        """Return whether to deploy again, as a failed slot gives up its new task in an eviction."""
+        has_evictions = self._world.trace.faults["engine_forgot"] > 0
+        return has_evictions and not view.is_converged and self._rng.random() < 0.05
 
     async def _replace_bad_release(self, caller: Caller, view: ServiceView) -> None:
         """Replace a bad release with a known good release or a new one."""

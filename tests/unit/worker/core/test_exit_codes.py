@@ -48,7 +48,7 @@ def exit_unseen(condition: RestartCondition, run: int = 0, **settings: Any) -> D
 def test_a_server_fails_at_once(condition: RestartCondition, settings: dict[str, Any]) -> None:
     status = exit_unseen(condition, **settings).status
     assert (status.state, status.exit_code) == (TaskState.FAILED, None)
-    assert status.error.endswith("exit status unknown")
+    assert status.error == "exit status unknown"
 
 
 @pytest.mark.parametrize(("run", "settings"), [(0, {}), (1, {"health": HEALTH})])

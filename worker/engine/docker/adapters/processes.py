@@ -179,7 +179,7 @@ def _identify(pid: int) -> ProcessIdentity | None:
 async def _wait_for_exit(pidfd: int) -> None:
     loop = asyncio.get_running_loop()
     exited: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(pidfd, lambda: exited.done() or exited.set_result(None))
+    loop.add_reader(pidfd, lambda: None if exited.done() else exited.set_result(None))
     try:
         await exited
     finally:

@@ -60,7 +60,7 @@ def test_exit_codes(tmp_path: Path, line: str, code: int, reason: str) -> None:
     async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", line)
         exit_ = await harness.engine.wait(T1)
-        assert (exit_.exit_code, exit_.reason, describe_exit(exit_.exit_code)) == (code, "", reason)
+        assert (exit_.exit_code, exit_.reason, describe_exit(code)) == (code, "", reason)
         assert exit_ == await harness.engine.wait(T1)
 
     run_with_harness(tmp_path, body)
