@@ -113,7 +113,9 @@ def find_check(snapshot: Snapshot, task: Task) -> Revision | None:
         if other.id != task.id and availability.is_running_member(snapshot, other):
             # The slot returns to its previous task, or its lost node has returned with a duplicate.
             is_duplicate = other.revision == task.revision and not snapshot.eviction_reason(task)
-            if other.created_at_ns < task.created_at_ns or is_duplicate:
+            # A task that has been replaced because of an engine outage cannot run its check.
+            is_replaced = other.status.is_available and snapshot.find_engine_outage(task)
+            if other.created_at_ns < task.created_at_ns or is_duplicate or is_replaced:
                 return None
     return revision
 
