@@ -210,6 +210,8 @@ class TaskTracker:
                 task.notify()
             case "start" if task.record.exit is not None:
                 self._work.spawn(f"docker-again-{task.record.task_id}", self._kill_restarted(task))
+            case "start":
+                task.is_unlisted = False  # The last listing may predate the container.
             case "destroy" | "remove" if task.is_running:
                 task.has_died = True
                 task.notify()
