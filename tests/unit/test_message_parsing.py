@@ -26,7 +26,7 @@ THIRD_PARTY = {
     "worker/engine/docker/adapters/engine.py:_start",
     "worker/engine/docker/adapters/images.py:_inspect",
     "worker/engine/docker/adapters/logs.py:_request",
-    "worker/engine/docker/adapters/preflight.py:_run",
+    "worker/engine/docker/adapters/preflight.py:_start",
     "worker/engine/docker/adapters/probe.py:run",
     "worker/engine/docker/core/errors.py:find_conflicting_container",
     "worker/engine/docker/core/errors.py:translate_error",

@@ -182,7 +182,7 @@ def test_old_service_runs_until_its_successor_is_prepared(
     state: TaskState, desired: DesiredState, is_handed_over: bool
 ) -> None:
     successor = task("t", state, desired, service_id=ServiceId("new"), node_id=NodeId("n1"))
-    tx = begin(make_service(OLD, handover=renamed_to("new")), make_service(NEW), successor)
+    tx = begin(make_service(OLD, handover=renamed_to("new")), make_service(NEW), successor, node())
     stack = replace(make_stack(), spec=StackSpec(name="shop", services=(NEW,)))
     advance_handovers(tx, stack, DependencyChecker(tx, stack, UPDATE, tx.now_ns))
     assert is_removing(tx, "old") is is_handed_over
