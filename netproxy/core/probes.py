@@ -41,6 +41,8 @@ class PathProbe(NamedTuple):
     is_thorough: bool = False
     number: int = 0
     """Counts the probes of the path, so that responses can be matched with them."""
+    has_fallbacks: bool = False
+    """Whether the fallbacks are tried even if the probe is not thorough."""
 
 
 class Response(NamedTuple):

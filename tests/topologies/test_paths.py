@@ -75,6 +75,8 @@ def test_traffic_avoids_a_blocked_node_and_returns(topology: Topology) -> None:
 def test_traffic_avoids_a_lossy_node_and_returns(topology: Topology) -> None:
     m1, w1, w2 = start_cluster(topology)
     tasks = list_tasks(m1)
+    # Some firewalls do this by default, and it must not look like loss.
+    w1.drop("icmp type echo-request limit rate over 1/second")
     for hook in ("input", "output"):
         w2.drop("udp dport 4789 numgen random mod 100 < 25", hook)
     text = "of round trips are lost between w2 and m1, w1 over VXLAN"
@@ -94,6 +96,7 @@ def test_traffic_avoids_a_lossy_node_and_returns(topology: Topology) -> None:
         "lossy",
         "usable",
     ]
+    assert len(set(re.findall(r"path=(\S+)", m1.read_log("skep-netproxy")))) == 1
     assert list_tasks(m1) == tasks
 
 

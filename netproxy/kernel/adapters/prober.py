@@ -122,7 +122,7 @@ class KernelProber:
 
     def _send(self, probe: PathProbe) -> None:
         """Send one path's probes. Raises OSError if this node cannot use the transport."""
-        target, is_thorough, number = probe
+        target, is_thorough, number, has_fallbacks = probe
         transport = target.key.transport
         if transport not in self._sockets:
             self._sockets[transport] = self._open(transport)
@@ -140,7 +140,7 @@ class KernelProber:
             except OSError as error:
                 if error.errno in _LOCAL_ERRORS:
                     raise
-        for address in target.fallbacks if is_thorough else ():
+        for address in target.fallbacks if is_thorough or has_fallbacks else ():
             self._connect(address, (target.address, transport), number)
 
     def _open(self, transport: PathTransport) -> tuple[socket.socket, str]:

@@ -82,14 +82,16 @@ class PathQuality:
         self.is_lossy, self._score, self._clean = True, self._recovery, 0
         self._window = self._episode
 
-    def record_response(self, number: int, rtt_s: float | None) -> None:
+    def record_rtt(self, rtt_s: float) -> None:
+        """Record a round-trip time."""
+        self._rtts_s = (*self._rtts_s[1 - RTT_SAMPLES :], rtt_s)
+
+    def record_response(self, number: int) -> None:
         """Record the response to a probe. Duplicates are ignored."""
         previous = number - 1 if self._answered is None else self._answered
         if not previous < number <= self.sent:
             return
         self._answered = number
-        if rtt_s is not None:
-            self._rtts_s = (*self._rtts_s[1 - RTT_SAMPLES :], rtt_s)
         gap = min(number - previous - 1, COUNTED_GAP_LIMIT)
         lost, total = self._window
         scale = 0.5 if total >= WINDOW else 1.0

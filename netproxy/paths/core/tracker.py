@@ -4,6 +4,8 @@ The nodes form a ring in ID order. Each round probes the next two working peers,
 watched, and one other peer in rotation, so every pair is eventually covered. A path that behaves
 unexpectedly, or that leads to a suspect, is probed in every round until its state is decided.
 So is a path that has recently lost a probe, until `quality` has decided whether it is lossy.
+Firewalls often limit the rate of pings, so lost pings only raise the doubt, and connection attempts
+decide it wherever they work.
 
 Decisions count rounds instead of seconds, and responses are collected before a round is judged. A
 stalled process therefore only delays a decision.
@@ -18,7 +20,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import NodeId
 from skep.domain.rows.datapaths import PathState, PathTransport
 from skep.netproxy.core.probes import PathKey, PathProbe, ProbeTarget, Response, Signal
-from skep.netproxy.paths.core.quality import PathQuality
+from skep.netproxy.paths.core.quality import COUNTED_GAP_LIMIT, PathQuality
 
 # The time between rounds, normally and while a decision is pending.
 PERIOD_S, URGENT_PERIOD_S = 1.0, 0.5
@@ -54,6 +56,17 @@ class Path:
     quality: PathQuality = field(default_factory=PathQuality)
     sampled_until: int = 0
     """The number of the last probe that is sent because of a suspicion of loss."""
+    connecting_from: int | None = None
+    """The number of the probe since which the fallbacks have been tried to measure loss."""
+    connected_until: int = 0
+    """The number of the last probe for which the fallbacks are assumed to work."""
+
+    def counts_for_loss(self, response: Response) -> bool:
+        """Return whether loss is currently measured with this kind of response."""
+        first = self.connecting_from
+        if first is not None and first <= response.number <= self.connected_until:
+            return response.is_fallback
+        return self.drops_pings or not response.is_fallback
 
     def is_received(self, now: float) -> bool:
         """Return whether the peer's probes arrive although this node's probes are unanswered."""
@@ -155,12 +168,17 @@ class PathTracker:
 
     def measure(self, responses: Iterable[Response]) -> None:
         """Update the paths' loss and round-trip times. Call this before `judge`."""
-        for source, number, rtt_s, is_fallback in responses:
-            path = self._by_address.get(source)
-            if path is not None and (path.drops_pings or not is_fallback):
-                path.quality.record_response(number, rtt_s)
-                if path.quality.is_in_doubt and path.target.key.node_id not in self._lost:
-                    self._sampled[path.target.key] = path
+        for response in responses:
+            if (path := self._by_address.get(response.source)) is None:
+                continue
+            if response.is_fallback:
+                path.connected_until = response.number + COUNTED_GAP_LIMIT
+            if response.rtt_s is not None:
+                path.quality.record_rtt(response.rtt_s)
+            if path.counts_for_loss(response):
+                path.quality.record_response(response.number)
+            if path.quality.is_in_doubt and path.target.key.node_id not in self._lost:
+                self._sampled[path.target.key] = path
 
     def judge(self, now: float, signals: Mapping[tuple[str, PathTransport], Signal]) -> None:
         """Update the paths from the signals that arrived since the last round was sent."""
@@ -207,7 +225,9 @@ class PathTracker:
             path.quality.sent += 1
             has_failed = self.avoided.get(key, PathState.OK).is_failed
             is_thorough = path.drops_pings or path.streak > 0 or has_failed
-            probes.append(PathProbe(path.target, is_thorough, path.quality.sent))
+            has_loss = path.quality.is_in_doubt or path.quality.is_lossy
+            path.connecting_from = (path.connecting_from or path.quality.sent) if has_loss else None
+            probes.append(PathProbe(path.target, is_thorough, path.quality.sent, has_loss))
         return probes
 
     def _select_routine(self, ring: list[Path]) -> Iterator[Path]:

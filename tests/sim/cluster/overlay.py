@@ -21,6 +21,7 @@ class Overlay:
         narrow: The pairs between which full-size packets are lost.
         loss: The probability that a packet is lost, for the pairs that are lossy.
         delays_s: The time that a packet takes, for the pairs that are slow.
+        ping_gaps_s: The minimum time between responses to pings, for machines that limit them.
         packets: The number of packets that each machine has sent as probes.
         inboxes: What each machine's socket has received, by the sender's address.
         addresses: The ingress address of each machine that has been probed.
@@ -31,6 +32,7 @@ class Overlay:
         self.narrow: set[tuple[str, str]] = set()
         self.loss: dict[tuple[str, str], float] = {}
         self.delays_s: dict[tuple[str, str], float] = {}
+        self.ping_gaps_s: dict[str, float] = {}
         self.packets: Counter[str] = Counter()
         self.inboxes: dict[str, dict[Source, Signal]] = {}
         self.addresses: dict[str, str] = {}
@@ -50,12 +52,13 @@ class FakeProber:
         # What will arrive, and when.
         self._in_flight: list[tuple[float, Source, Signal, Response | None]] = []
         self._responses: list[Response] = []
+        self._pinged_at: dict[str, float] = {}
         self._machine = machine
         overlay.inboxes.pop(machine, None)
 
     def send(self, probes: Sequence[PathProbe]) -> None:
         overlay = self._overlay
-        for target, is_thorough, number in probes:
+        for target, is_thorough, number, has_fallbacks in probes:
             peer, transport = target.key
             overlay.addresses[peer] = target.address
             links = there, _ = (self._machine, peer), (peer, self._machine)
@@ -67,11 +70,12 @@ class FakeProber:
                 (Signal.FULL, Response(source, number, rtt_s))
             ]
             if is_thorough:
-                fallback = Response(source, number, None, is_fallback=True)
-                packets += [(Signal.FULL, None), (Signal.SMALL, None), (Signal.FALLBACK, fallback)]
+                packets += [(Signal.FULL, None), (Signal.SMALL, None)]
+            if is_thorough or has_fallbacks:
+                packets.append((Signal.FALLBACK, Response(source, number, None, is_fallback=True)))
             overlay.packets[self._machine] += len(packets)
             for signal, response in packets:
-                if all(self._passes(link, signal) for link in links):
+                if all(self._passes(link, signal) for link in links) and self._admits(peer, signal):
                     self._in_flight.append((self._now() + rtt_s, source, signal, response))
 
     def _passes(self, link: tuple[str, str], signal: Signal) -> bool:
@@ -79,6 +83,14 @@ class FakeProber:
         if link in overlay.blocked or (signal is Signal.FULL and link in overlay.narrow):
             return False
         return link not in overlay.loss or self._rng.random() >= overlay.loss[link]
+
+    def _admits(self, peer: str, signal: Signal) -> bool:
+        if signal is Signal.FALLBACK or (gap_s := self._overlay.ping_gaps_s.get(peer)) is None:
+            return True
+        if self._now() < self._pinged_at.get(peer, -gap_s) + gap_s:
+            return False
+        self._pinged_at[peer] = self._now()
+        return True
 
     def collect(self) -> Mapping[Source, Signal]:
         now, packets, self._in_flight = self._now(), self._in_flight, []

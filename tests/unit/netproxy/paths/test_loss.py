@@ -98,6 +98,20 @@ def test_occasional_loss_changes_nothing() -> None:
     assert node.states == []
 
 
+@pytest.mark.parametrize("gap_s", [1.2, 2.5, 6.0])
+def test_firewall_that_limits_pings_is_not_loss(gap_s: float) -> None:
+    node = Node()
+    node.overlay.ping_gaps_s = {PEER: gap_s}
+    node.run(300)
+    assert node.states == []
+    node.overlay.loss = {LINKS[0]: 0.25}
+    node.run(120)
+    assert node.states == [PathState.LOSSY]
+    node.overlay.loss.clear()
+    node.run(RECOVERY_RESPONSES + 5)
+    assert node.states == [PathState.LOSSY, PathState.OK]
+
+
 def test_outage_is_not_loss() -> None:
     node = Node()
     for span_s in (1, 60):
@@ -133,10 +147,10 @@ def test_relapse_doubles_the_time_to_recover() -> None:
     for _ in range(2):
         while not quality.is_lossy:
             quality.sent += 2
-            quality.record_response(quality.sent, None)
+            quality.record_response(quality.sent)
         lossy_at = quality.sent
         while quality.is_lossy:
             quality.sent += 1
-            quality.record_response(quality.sent, None)
+            quality.record_response(quality.sent)
         recoveries.append(quality.sent - lossy_at)
     assert recoveries == [RECOVERY_RESPONSES, 2 * RECOVERY_RESPONSES]
