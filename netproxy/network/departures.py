@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Sequence
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.endpoints import Endpoint
@@ -80,23 +80,25 @@ class DepartureWatcher:
             async with self._applying:
                 self._has_work.clear()
                 self._current, self._queued = tuple(self._queued), {}
-            try:
-                unfinished = await self._sweep(frozenset(self._current))
-            except OSError as error:
-                log.warning("tasks=gone connections=left why=%r", str(error))
-                unfinished = []
-            self._attempts = Counter({item: self._attempts[item] + 1 for item in unfinished})
+            unfinished = await self._sweep(self._current)
+            self._attempts = Counter({item: self._attempts[item] for item in unfinished})
             self.add(item for item in unfinished if self._attempts[item] < ATTEMPTS_LIMIT)
             self._current = ()
 
-    async def _sweep(self, addresses: Set[Attachment]) -> list[Attachment]:
+    async def _sweep(self, addresses: Sequence[Attachment]) -> Sequence[Attachment]:
         """Handle the connections to some addresses, and return the addresses to try again."""
-        connections = await self._plane.connections.find_open(addresses)
+        try:
+            connections = await self._plane.connections.find_open(frozenset(addresses))
+        except OSError as error:
+            log.warning("tasks=gone connections=unknown why=%r", str(error))
+            self._attempts.update(addresses)
+            return addresses
         if not connections.addresses:
             return []
         successors = departures.find_successors(self._snapshot.services, connections.addresses)
         # Addresses that keep failing must not hold up the others.
         ordered = sorted(connections.addresses, key=self._attempts.__getitem__)
+        self._attempts.update(ordered[:PROBED_LIMIT])
         probes = {
             address: self._env.spawn(
                 "gone", self._probe(connections, address, successors.get(address))
@@ -108,8 +110,11 @@ class DepartureWatcher:
             action = await probe
             groups[action].append(address)
             log.info("address=%s task=gone connections=%s", address.address, action.value)
-        await connections.verify(groups[Action.VERIFY])
-        await connections.reset(groups[Action.RESET], PROBE_TIMEOUT_S)
+        try:
+            await connections.verify(groups[Action.VERIFY])
+            await connections.reset(groups[Action.RESET], PROBE_TIMEOUT_S)
+        except OSError as error:
+            log.warning("tasks=gone connections=left why=%r", str(error))
         return [*ordered[PROBED_LIMIT:], *groups[Action.RETRY]]
 
     async def _probe(
@@ -124,7 +129,11 @@ class DepartureWatcher:
             reaching = self._env.spawn(
                 "gone", self._plane.connections.is_reachable(peer, deadline_s)
             )
+        silent_at = self._env.now() + PROBE_TIMEOUT_S
         is_answering = await connections.is_answering(address, deadline_s)
+        if not is_answering:
+            # A probe can fail at once, but a reset spares the connections that were just in use.
+            await self._env.clock.sleep(max(silent_at - self._env.now(), 0.0))
         is_node_answering = reaching is None or await reaching
         return departures.decide(
             successor, is_answering=is_answering, is_node_answering=is_node_answering

@@ -7,11 +7,13 @@ import json
 import select
 import socket
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
+from tests.support.traefik import find_traefik
 from tests.topologies.lab.mesh import Task
 from tests.topologies.lab.network import Host
 from tests.topologies.lab.peers import PORT, TARGET, peer_service
@@ -19,6 +21,16 @@ from tests.topologies.lab.topology import Topology
 
 WITHIN_S = 60.0
 DB_PORT = PORT + 1
+# Starts a response for each request, and never ends it.
+STREAMING_SERVER = """
+import socket
+listener, held = socket.create_server(("", 8000)), []
+while True:
+    held.append(listener.accept()[0])
+    if held[-1].recv(4096):
+        held[-1].sendall(b"HTTP/1.1 200 OK\\r\\nTransfer-Encoding: chunked\\r\\n\\r\\n")
+        held[-1].sendall(b"1\\r\\n.\\r\\n")
+"""
 
 
 class Clients:
@@ -135,3 +147,35 @@ def test_connections_are_reset_only_when_a_stopping_task_is_gone(topology: Topol
         eventually(
             lambda: list_ended(connections) == connections and not clients.count_in_task(), WITHIN_S
         )
+
+
+def test_router_ends_a_streaming_response_after_a_short_power_cut(topology: Topology) -> None:
+    m1, w1 = topology.add_server("m1"), topology.add_server("w1")
+    m1.skep("init", "--node-timeout", "5m")
+    w1.join(m1)
+    m1.skep("ingress", "enable", "--program", find_traefik())
+    services = {
+        node: {
+            "command": ["/usr/bin/python3", "-S", "-c", STREAMING_SERVER],
+            "x-http": {"host": f"{node}.example.org", "port": 8000},
+            "deploy": {"placement": {"constraints": [f"node.hostname=={node}"]}},
+        }
+        for node in ("m1", "w1")
+    }
+    m1.deploy("app", {"services": services})
+    with contextlib.ExitStack() as stack:
+        streams: dict[str, socket.socket] = {}
+
+        def is_streaming(node: str) -> bool:
+            dial = partial(socket.create_connection, (m1.address, 80), WITHIN_S)
+            streams[node] = stack.enter_context(topology.client.call(dial))
+            streams[node].sendall(f"GET / HTTP/1.1\r\nHost: {node}.example.org\r\n\r\n".encode())
+            with streams[node].makefile("rb") as lines:
+                return b" 200 " in lines.readline() and b".\r\n" in lines
+
+        eventually(lambda: is_streaming("m1") and is_streaming("w1"), WITHIN_S)
+        w1.power_off()
+        assert not list_ended([*streams.values()]), "the cut was not silent"
+        w1.power_on()
+        eventually(lambda: list_ended([*streams.values()]) == [streams["w1"]], WITHIN_S)
+        eventually(lambda: is_streaming("w1"), WITHIN_S)

@@ -7,7 +7,6 @@ connections in each namespace.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -56,9 +55,12 @@ def list_open(namespace: Namespace, addresses: Mapping[str, Attachment]) -> list
             connections.append(OpenConnection(addresses[flow.backend.host], ends, flow))
         return connections
 
-    with contextlib.suppress(FileNotFoundError):  # The task has exited.
+    try:
         return run_inside(namespace, read)
-    return []
+    except OSError:
+        if _exists(namespace):
+            raise
+        return []
 
 
 class KernelOpenConnections:
@@ -77,7 +79,7 @@ class KernelOpenConnections:
         # If the probing task exits, its silence says nothing about the address.
         for namespace in self._select((address,)):
             is_answering = await is_alive(address.address, DISCARD_PORT, deadline_s, namespace)
-            if namespace is None or is_namespace(Path(namespace)):
+            if _exists(namespace):
                 return is_answering
         return True
 
@@ -120,8 +122,11 @@ def _reset(
 
     try:
         run_inside(namespace, reset)
-    except FileNotFoundError:
-        return None  # The task has exited.
     except OSError as error:
-        return error
+        return error if _exists(namespace) else None
     return None
+
+
+def _exists(namespace: Namespace) -> bool:
+    """Return whether a namespace can be entered. A task's is unmounted before it is deleted."""
+    return namespace is None or is_namespace(Path(namespace))
