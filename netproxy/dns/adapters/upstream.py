@@ -219,7 +219,9 @@ class Upstream:
             channel.sock.close()
 
     def _send(self, send: Send) -> list[Effect]:
-        exchange = self._exchanges[send.key]
+        exchange = self._exchanges.get(send.key)
+        if exchange is None:
+            return []  # The response to a displaced query has closed the client's connection.
         try:
             if send.is_tcp:
                 self._send_stream(send, _connect(send.resolver, _STREAM, exchange.source))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import signal
 import socket
 import struct
 import threading
@@ -284,6 +285,21 @@ def test_unresponsive_zone_does_not_affect_other_names_on_a_tcp_connection(
     with socket.create_connection((LOOPBACK, dns.port("s")), timeout=DEADLINE_S) as client:
         client.sendall(b"".join(map(frame, queries)))
         assert parse_response(client.recv(512)[2:]).addresses == ["192.0.2.1"]
+
+
+def test_client_may_disconnect_while_its_query_displaces_others(
+    dns: DnsProcess, upstreams: UpstreamFactory
+) -> None:
+    upstreams(ignoring_dead_zone)
+    message = frame(query("dead.example"))
+    with socket.create_connection((LOOPBACK, dns.port("s")), timeout=DEADLINE_S) as client:
+        client.sendall(message * SCOPE_LIMIT)
+        eventually(lambda: dns.status().outstanding == SCOPE_LIMIT)
+        dns.process.send_signal(signal.SIGSTOP)
+        client.sendall(message)
+    dns.process.send_signal(signal.SIGCONT)
+    eventually(lambda: dns.status().outstanding == 0)
+    assert "level=ERROR" not in (dns.directory / "state/dns.log").read_text()
 
 
 def test_unresponsive_zone_does_not_affect_other_names(
