@@ -139,6 +139,7 @@ SCENARIOS = {
     "mass-failure": "tests.sim.scenarios.mass_loss:mass_failure",
     "mass-loss-in-rollout": "tests.sim.scenarios.mass_loss:mass_loss_in_rollout",
     "mass-loss-storm": "tests.sim.scenarios.storms:storm_with_mass_loss",
+    "lossy-storm": "tests.sim.scenarios.storms:storm_with_lossy_paths",
     "poor-relays": "tests.sim.scenarios.relays:poor_relays",
     "lossy-paths": "tests.sim.scenarios.datapaths:lossy_paths",
     "short-power-cuts": "tests.sim.scenarios.connections:short_power_cuts",

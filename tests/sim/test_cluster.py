@@ -103,6 +103,11 @@ def test_cluster_converges_with_lost_heartbeats(jobs: dict[Job, Future[Any]], jo
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("lossy-storm", 0), ids=_name)
+def test_cluster_converges_after_lossy_paths(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("hooks", 2), ids=_name)
 def test_hooks_run_once_and_in_order(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

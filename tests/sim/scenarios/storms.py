@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 from skep.domain.base import NodeId
 from skep.domain.messages.endpoints import is_serving
@@ -26,6 +27,7 @@ from tests.sim.cluster.cluster import (
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.operator_services import has_host_port, is_as_acknowledged
+from tests.sim.cluster.overlay import Overlay
 from tests.sim.cluster.plane import targets
 from tests.sim.environment.identities import new_authority
 from tests.sim.environment.nemesis import FAMILY_SHARE, Nemesis
@@ -63,17 +65,25 @@ async def storm_with_mass_loss(world: World) -> None:
     await _storm(world, None, has_mass_loss=True)
 
 
+async def storm_with_lossy_paths(world: World) -> None:
+    """Run a storm in which netproxies probe their paths, some of which are lossy or slow."""
+    await _storm(world, None, has_lossy_paths=True)
+
+
 async def _storm(
     world: World,
     authority: Authority | None,
     *,
     has_hooks: bool = False,
     has_mass_loss: bool = False,
+    has_lossy_paths: bool = False,
 ) -> None:
     with errors_are_problems(world):
         has_storage = operator_storage.is_drawn(world)
         cluster = SimCluster(world, has_storage=has_storage, authority=authority)
-        nemesis = make_nemesis(cluster)
+        nemesis, overlay = make_nemesis(cluster), Overlay()
+        if has_lossy_paths:
+            _impair_paths(cluster, overlay)
         cluster.boot()
         operator = await run_operator(cluster, world.now() + STORM_S)
         operator.has_hooks = has_hooks
@@ -82,6 +92,8 @@ async def _storm(
         _schedule_daemon_faults(cluster, nemesis)
         await nemesis.run(STORM_S)
         nemesis.heal()
+        overlay.loss.clear()
+        overlay.delays_s.clear()
         for worker in cluster.workers:
             worker.host.behavior = TaskBehavior()
             worker.host.daemon.resume()
@@ -99,6 +111,18 @@ def _schedule_daemon_faults(cluster: SimCluster, nemesis: Nemesis) -> None:
         daemon, start_s = rng.choice(cluster.workers).host.daemon, rng.uniform(0.0, STORM_S)
         nemesis.later(start_s, rng.choice((daemon.stop, daemon.hang, daemon.forget)))
         nemesis.later(start_s + rng.uniform(1.0, STORM_S), daemon.resume)
+
+
+def _impair_paths(cluster: SimCluster, overlay: Overlay) -> None:
+    """Make all paths of one worker lossy, and a few other directions lossy or slow."""
+    rng, names = cluster.world.rng("lossy paths"), [worker.name for worker in cluster.workers]
+    for worker in cluster.workers:
+        worker.overlay = overlay
+    links, victim = list(itertools.permutations(names, 2)), rng.choice(names)
+    overlay.loss = {link: rng.uniform(0.02, 0.6) for link in rng.sample(links, 3)}
+    overlay.loss |= {link: 0.25 for link in links if victim in link}
+    overlay.delays_s = {link: rng.uniform(0.05, 0.7) for link in rng.sample(links, 3)}
+    cluster.world.trace.fault("lossy_paths", victim)
 
 
 async def calm(world: World) -> None:
