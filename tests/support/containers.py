@@ -99,8 +99,9 @@ class ContainerCluster:
         """Kill nodes, as in a power failure: their peers receive no FINs."""
         for node in nodes:
             pid = self.docker("inspect", "--format", "{{.State.Pid}}", self.container(node)).strip()
-            command = ("nsenter", f"--net=/proc/{pid}/ns/net", "ip", "link", "set", "eth0", "down")
-            subprocess.run(command, check=True)
+            # Docker may give the interface a new name when a node is plugged in again.
+            all_down = ("ip", "link", "set", "group", "default", "down")
+            subprocess.run(("nsenter", f"--net=/proc/{pid}/ns/net", *all_down), check=True)
         self.docker("kill", *map(self.container, nodes))
 
     def start(self, *nodes: str) -> None:
