@@ -124,6 +124,8 @@ SCENARIOS = {
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
     "eager-checks": "tests.sim.scenarios.agent_time:eager_checks",
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
+    "slow-engine-restart": "tests.sim.scenarios.engine_restarts:slow_engine_restart",
+    "exits-without-engine": "tests.sim.scenarios.engine_restarts:exits_without_engine",
     "brief-engine-outages": "tests.sim.scenarios.engine_outages:brief_engine_outages",
     "lasting-engine-outages": "tests.sim.scenarios.engine_outages:lasting_engine_outages",
     "renumbering": "tests.sim.scenarios.renumbering:renumbering",

@@ -253,6 +253,8 @@ STEPS = (
     "failing-relays",
     "brief-engine-outages",
     "lasting-engine-outages",
+    "slow-engine-restart",
+    "exits-without-engine",
     "renumbering",
     "preflight",
     "standby",

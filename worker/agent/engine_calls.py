@@ -143,9 +143,6 @@ class EngineCalls:
             message = f"internal error: {name}: " + quote(error_text(error))
             # A bug in running a check is not a failure of the task.
             event = CallFailed(task_id, call, message[:ERROR_LIMIT], call in CHECK_CALLS)
-        if call is Call.WAIT and self.outages is not None:
-            # The scheduler must learn of an outage before it places the task's replacement.
-            self.outages.ping_soon(effect.assignment.spec.task.engine)
         await self.env.turn()
         await self.report(event)
 
@@ -194,7 +191,11 @@ class EngineCalls:
         exit_ = await engine.wait(task_id)
         if watching := self._probing.get(Call.WATCH_PORTS):
             watching.cancel()
-        await self.copies.after_exit(task_id)
+        if exit_.is_engine_silent and self.outages is not None:
+            # The scheduler must learn of an outage before it places the task's replacement.
+            self.outages.suspect(engine.name)
+        # The task gets traffic until its exit is reported, and a hung engine blocks the copies.
+        await self.copies.after_exit(task_id, should_wait=not exit_.is_engine_silent)
         return exit_
 
     async def _probe(self, engine: Engine, effect: StartCall) -> str | Healthy | PortState | None:

@@ -25,6 +25,7 @@ PERIOD_S = 5.0
 SLOW_PING_S = 1.0
 # Limits the pings while many tasks start, and during an outage.
 MIN_GAP_S = 0.25
+NO_RESPONSE = "it does not respond"
 
 Ping = Callable[[], Awaitable[None]]
 """Sends a request to an engine, and raises Retryable unless it responds in time."""
@@ -66,6 +67,12 @@ class OutageMonitor:
         """Ping an engine without waiting for the next period."""
         if engine in self._requested:
             self._requested[engine].set()
+
+    def suspect(self, engine: str) -> None:
+        """Record that an engine has not responded to a request, until it responds to a ping."""
+        if engine in self._requested:
+            self.record(engine, NO_RESPONSE)
+            self.ping_soon(engine)
 
     def find(self, component: str) -> NodeOutage | None:
         """Return a component's outage, or None if it is available."""
@@ -122,7 +129,7 @@ class OutageMonitor:
     async def _ping(self, engine: str) -> None:
         slow = self._env.clock.call_at(
             self._env.now() + SLOW_PING_S,
-            lambda: self.record(engine, "it does not respond", SLOW_PING_S),
+            lambda: self.record(engine, NO_RESPONSE, SLOW_PING_S),
         )
         try:
             await self._pings[engine]()

@@ -180,14 +180,15 @@ class CopyTracker:
                 if copies.get(expected.name):
                     await _add_writer(inventory, expected.name, assignment)
 
-    async def after_exit(self, task_id: TaskId) -> None:
+    async def after_exit(self, task_id: TaskId, *, should_wait: bool = True) -> None:
         """Record that a task no longer writes, so that its copies may be moved from now on."""
         self._reported_blockers.pop(task_id, None)
         for inventory in self.inventories.values():
             if names := [n for n, known in inventory.known.items() if task_id in known.writers]:
                 work = self._env.spawn("copies/release", _release(inventory, names, task_id))
-                with contextlib.suppress(TimeoutError):
-                    await self._env.clock.within(DEADLINE_S, asyncio.shield(work))
+                if should_wait:
+                    with contextlib.suppress(TimeoutError):
+                        await self._env.clock.within(DEADLINE_S, asyncio.shield(work))
 
     @contextlib.asynccontextmanager
     async def _verify(

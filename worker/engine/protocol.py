@@ -75,6 +75,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     """
     is_provisional: bool = False
     """Whether the exit code is unknown only until the container engine is available again."""
+    is_engine_silent: bool = False
+    """Whether the container engine did not respond when the task exited."""
 
 
 class Healthy(Struct, frozen=True, kw_only=True):

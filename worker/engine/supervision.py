@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from typing import Protocol
 
+from skep.domain.base import replace
 from skep.errors import Retryable
 from skep.runtime.env import Clock
 from skep.worker.engine.protocol import Exit
@@ -62,9 +63,10 @@ async def wait_for_exit(clock: Clock, processes: Processes | None, container: Co
     if processes is None:
         return await container.wait()
     exit_code = await processes.wait()
-    if await container.is_responding(PING_DEADLINE_S):
-        with contextlib.suppress(TimeoutError):
-            return await clock.within(REPORT_DEADLINE_S, container.wait())
+    if not await container.is_responding(PING_DEADLINE_S):
+        return replace(container.describe_exit(exit_code), is_engine_silent=True)
+    with contextlib.suppress(TimeoutError):
+        return await clock.within(REPORT_DEADLINE_S, container.wait())
     return container.describe_exit(exit_code)
 
 

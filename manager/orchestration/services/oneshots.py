@@ -26,13 +26,18 @@ def record_completion(tx: Transaction, task: Task) -> Task:
     revision, such as those of new replicas, are then done whenever they exit successfully.
     """
     service = tx.get(Service, task.service_id) if _has_exited_by_itself(task) else None
-    if service is None or not service.spec.may_complete or task.revision != service.task_revision:
+    if service is None or not can_be_done(tx, service, task, tx.now_ns):
         return task
     if service.done_revision != task.revision:
-        if not _is_in_release(tx, service, task, tx.now_ns):
-            return task
         tx.update(replace(service, done_revision=task.revision))
     return replace(task, is_done=True)
+
+
+def can_be_done(view: View, service: Service, task: Task, now_ns: int) -> bool:
+    """Return whether a task would be done if it were reported now to have succeeded."""
+    if not service.spec.may_complete or task.revision != service.task_revision:
+        return False
+    return service.done_revision == task.revision or _is_in_release(view, service, task, now_ns)
 
 
 def _has_exited_by_itself(task: Task) -> bool:

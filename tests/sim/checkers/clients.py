@@ -18,10 +18,14 @@ from skep.domain.rows.objects import Network, Service
 from skep.explain.state import describe_service
 from skep.manager.database.store.core.tables import View
 from skep.manager.server.node import ManagerNode
+from tests.sim.cluster.daemon import DaemonState
 from tests.sim.cluster.machine import Worker
 
+# These are the limits in "How long a failure can go unnoticed" in docs/operations.md.
 DEGRADED_WITHIN_S = 15.0
-"""The limit in docs/operations.md, to which a service's health check adds its own time."""
+"""The longest limit that does not depend on a check, which is that of a failed data path."""
+UNKNOWN_WITHIN_S = 25.0
+"""What is added to a check's own time if it has no result."""
 INTERVAL_S = 1.0
 
 
@@ -79,7 +83,7 @@ class ClientChecker:
             if not status.running or describe_service(status).severity != "good":
                 continue
             since = self._wrong_since[service.id] = previous.get(service.id, now)
-            if now - since > DEGRADED_WITHIN_S + _check_time_s(service):
+            if now - since > _find_limit_s(service, workers):
                 self._fail(
                     f"{service.name} is shown as converged, but has been failing requests since "
                     f"{since:.3f}: {failure}"
@@ -91,9 +95,13 @@ def _is_shown_as_ready(view: View, worker: Worker) -> bool:
     return node is not None and node.is_responsive and node.description.address == worker.address
 
 
-def _check_time_s(service: Service) -> float:
-    check = service.spec.task.run.health
-    return check.retries * (check.interval_ns + check.timeout_ns) / SECOND_NS if check else 0.0
+def _find_limit_s(service: Service, workers: Sequence[Worker]) -> float:
+    """Return the documented limit. One cause can follow another, so their limits add up."""
+    if (check := service.spec.task.run.health) is None:
+        return DEGRADED_WITHIN_S
+    can_check = all(worker.host.daemon.state is DaemonState.RUNNING for worker in workers)
+    check_s = check.retries * (check.interval_ns + check.timeout_ns) / SECOND_NS
+    return check_s + (DEGRADED_WITHIN_S if can_check else UNKNOWN_WITHIN_S)
 
 
 def _list_failures(

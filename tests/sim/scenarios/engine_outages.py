@@ -101,7 +101,8 @@ async def brief_engine_outages(world: World) -> None:
         site = await _start(world)
         await _restart_all(site)
         worker = world.rng("outages").choice(site.cluster.workers)
-        await _crash_without_engine(site, worker)
+        for fault in (worker.host.daemon.hang, worker.host.daemon.stop):
+            await _crash_without_engine(site, worker, fault)
         await _assign_to_hung_engine(site, worker)
         await _wait_for_engine(site, worker)
 
@@ -119,20 +120,23 @@ async def _restart_all(site: _Site) -> None:
         site.world.problem("violation: an engine's restart disturbed the service")
 
 
-async def _crash_without_engine(site: _Site, worker: Worker) -> None:
+async def _crash_without_engine(site: _Site, worker: Worker, fault: Callable[[], None]) -> None:
     (task_id,) = site.processes(worker)
-    worker.host.daemon.stop()
+    fault()
     worker.host.crash(task_id)
     await site.expect("the replacement avoids the engine", lambda: len(site.processes()) == 3, 2.0)
     worker.host.daemon.resume()
-    await wait_for_services(site.cluster)
     await asyncio.sleep(2.0)
+    for replicas in (2, 3):
+        # This moves a task back to the worker.
+        await site.client.services.scale(WEB.name, replicas)
+        await wait_for_services(site.cluster)
 
 
 async def _assign_to_hung_engine(site: _Site, worker: Worker) -> None:
     worker.host.daemon.hang()
-    await site.client.services.scale(WEB.name, 4)
-    await site.expect("an unstarted task moves", lambda: len(site.backends()) == 4, 9.0)
+    await site.client.services.scale(WEB.name, 6)
+    await site.expect("an unstarted task moves", lambda: len(site.backends()) == 6, 9.0)
     worker.host.daemon.resume()
     await wait_for_services(site.cluster)
     await asyncio.sleep(2.0)

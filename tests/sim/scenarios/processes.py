@@ -55,7 +55,7 @@ async def unavailable_engine(world: World) -> None:
         host.daemon.resume()
         await asyncio.sleep(3 * REPORTED_S)
         is_complete = _read_task(cluster, ids["job"]).status.state is TaskState.COMPLETE
-        if not is_complete or cluster.starts["job.1"] > 1:
+        if not is_complete or cluster.starts["job.0"] != 1:
             world.problem(f"violation: {REPEATED}")
 
 

@@ -236,11 +236,16 @@ def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task,
         is_replaced = snapshot.loss_reason(task) or (task.is_wanted and task.is_terminal)
         if is_excused or is_replaced or snapshot.is_delayed_by_node(task):
             continue
+        # A task without a node may be waiting for one that runs the stable revision.
+        nodes = [node for node in snapshot.nodes.values() if task.node_id in (None, node.id)]
+        if any(node.find_outage(snapshot.spec.task.engine) for node in nodes):
+            continue
         since_ns = max(
             task.created_at_ns if task.is_wanted else task.updated_at_ns,
             task.ready_changed_at_ns,
             canary.since_ns,
             snapshot.service.hold_ended_at_ns,
+            *(node.unresponsive_until_ns for node in nodes),
         )
         if _is_due(snapshot.now_ns, since_ns + snapshot.start_bound_ns(task) + limit_ns, plan):
             detail = explain_status(task.status)

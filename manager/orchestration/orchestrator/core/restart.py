@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from skep.domain.base import MAX_TIME_NS, SECOND_NS
 from skep.domain.rows.objects import Task
+from skep.domain.rows.outages import OutageStage
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.manager.orchestration.orchestrator.core.plan import Plan
@@ -185,6 +186,9 @@ def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     if not restarted:
         return False
     problem = _displacement_reason(snapshot, new)
+    outage = snapshot.find_engine_outage(new)
+    if outage is not None and outage.stage is not OutageStage.LASTING:
+        problem = None  # The engine may only be restarting.
     if any(_displacement_reason(snapshot, old) for old in restarted):
         # The old task will get a different successor, which needs capacity alongside it.
         plan.decide().set_desired(new, DesiredState.REMOVE, "its predecessor must move")

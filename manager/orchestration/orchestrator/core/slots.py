@@ -16,6 +16,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import Struct
 from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
@@ -123,6 +124,7 @@ def is_progressing(task: Task) -> bool:
         task.desired_state is DesiredState.RUNNING
         and task.lost_at_ns is None
         and not (task.is_terminal or task.status.is_unlisted)
+        and task.status.reason is not TaskReason.EXIT_PENDING
         and not task.steady_after_ns
     )
 

@@ -20,7 +20,8 @@ from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision
 from skep.domain.rows.outages import NodeOutage, OutageStage
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import DisruptionBudget, ServiceSpec, UpdateOrder
+from skep.domain.spec.hooks import per_replica
+from skep.domain.spec.service import DisruptionBudget, RestartCondition, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.downgrades import protected_task_revision
@@ -37,6 +38,7 @@ from skep.manager.orchestration.scheduler.core.requirements import (
 )
 from skep.manager.orchestration.services.budgets import find_budget, find_peers
 from skep.manager.orchestration.services.handovers import awaits_predecessor
+from skep.manager.orchestration.services.oneshots import can_be_done
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.stop_checks import find_check_revision
 from skep.manager.orchestration.services.stopped import find_blocker
@@ -93,6 +95,8 @@ class Snapshot:
     """Returns whether a task has data that exists only on its node."""
     must_keep: Callable[[Task], bool] = lambda _: False
     """Returns whether a task must keep running, because its copy of a volume has diverged."""
+    can_be_done: Callable[[Task], bool] = lambda _: False
+    """Returns whether a task of a one-shot service would be done if it succeeded now."""
     is_cluster_paused: bool = False
     """Whether a cluster restore has paused all schedules."""
     queue_blocker: Callable[[], str] = str
@@ -292,12 +296,24 @@ class Snapshot:
     def _must_escape(self, task: Task) -> bool:
         """Return whether a task must leave its node because its engine is unavailable."""
         outage = self.find_engine_outage(task)
-        # A task that awaits its exit code may have finished work that must not be repeated.
-        if outage is None or task.is_terminal or task.status.reason is TaskReason.EXIT_PENDING:
+        if outage is None or task.is_terminal:
             return False
-        if not _has_process(task):
+        if task.status.reason is TaskReason.EXIT_PENDING:
+            return not (self._may_have_finished(task) or self.is_pinned(task))
+        if not self._has_process(task):
             return not self.is_pinned(task)
         return outage.stage is OutageStage.LASTING and self.can_move_start_first(task)
+
+    def _may_have_finished(self, task: Task) -> bool:
+        """Return whether a task would not be restarted if its exit code turned out to be 0."""
+        is_restarted = self.spec.task.restart.condition is RestartCondition.ANY and not task.run
+        return not is_restarted or self.can_be_done(task)
+
+    def _has_process(self, task: Task) -> bool:
+        """Return whether a task has started, or may be running a `pre_start` hook."""
+        status, steps = task.status, per_replica(self.spec_for(task).task.run.pre_start)
+        is_in_hook = status.state is TaskState.STARTING and bool(steps)
+        return status.pid is not None or status.is_up or is_in_hook
 
     def can_move_start_first(self, task: Task) -> bool:
         """Return whether a successor on another node could run before a task has stopped."""
@@ -312,7 +328,7 @@ class Snapshot:
         """
         if task.is_wanted or self.find_engine_outage(task) is None:
             return False
-        return not _has_process(task) and self.can_move_start_first(task)
+        return not self._has_process(task) and self.can_move_start_first(task)
 
     def can_start(self, task: Task) -> bool:
         """Return whether a task is prepared, on a node that is able to start it now."""
@@ -465,10 +481,6 @@ def _find_unlisted(task: Task) -> str | None:
     return "engine lost its container" if task.status.is_unlisted and is_replaceable else None
 
 
-def _has_process(task: Task) -> bool:
-    return task.status.pid is not None or task.status.is_up
-
-
 def read_snapshot(
     view: View,
     service: Service,
@@ -528,6 +540,7 @@ def read_snapshot(
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
         must_keep=lambda task: bool(why_must_keep(view, task)),
+        can_be_done=lambda task: can_be_done(view, service, task, now_ns),
         is_cluster_paused=is_cluster_paused(view),
         queue_blocker=lambda: find_blocker(view, service),
         hold_blocker=lambda hold: find_blocker(view, service, hold),

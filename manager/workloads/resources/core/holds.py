@@ -19,11 +19,12 @@ from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
+from skep.explain.outages import advise, describe_outage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
-from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, is_pinned
 from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
@@ -77,9 +78,29 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
         stopped += tasks
     if reason := next(filter(None, (why_must_keep(view, task) for task in stopped)), ""):
         return OperationWait(reason=WaitReason.STORAGE, detail=reason)
+    if wait := next(filter(None, (_find_engine_wait(view, task) for task in stopped)), None):
+        return wait
     stopped = [] if ignore_budget else stopped
     violation = describe_violation(view, stopped, now_ns, include_unready=not is_restore)
     return OperationWait(reason=WaitReason.BUDGET, detail=violation) if violation else None
+
+
+def _find_engine_wait(view: View, task: Task) -> OperationWait | None:
+    """Return what to wait for if a task could be stopped now, but could not start again."""
+    node = view.get(Node, task.node_id or "")
+    if node is None or not (node.outages and task.status.is_up):
+        return None
+    requirements = RequirementsReader(view).read(task)
+    if requirements is None or not is_pinned(view, requirements):
+        return None
+    for outage in node.outages:
+        if outage.component == requirements.spec.engine:
+            detail = (
+                f"{task.name} could not start again, because {describe_outage(outage, node.name)}; "
+                + advise(outage.component)
+            )
+            return OperationWait(reason=WaitReason.NODE, subject=node.name, detail=detail)
+    return None
 
 
 def hold_volume(  # noqa: PLR0913 - the options are keyword-only
@@ -102,7 +123,8 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
 
     Raises:
         CallError: The operation does not have the lock, a job or one-off run is using the volume,
-            a service is being updated, or a disruption budget does not allow the stop.
+            a service is being updated, a disruption budget does not allow the stop, or a task
+            could not start again because its engine is unavailable.
     """
     volume = find(tx, Volume, volume_id)
     lock = volume.lock
