@@ -149,7 +149,7 @@ def test_idle_connection_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPat
                 assert parse_response(client.recv(len(response), socket.MSG_WAITALL)[2:]).addresses
             assert client.recv(1) == b""
             assert time.monotonic() - started_at >= 0.3
-        assert not server.connections
+        assert not server.connections["s"]
 
 
 def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
@@ -166,4 +166,4 @@ def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
                 while client.recv(1 << 16):
                     pass
         assert len(resolve(port, "many").addresses) == 30
-        assert not server.connections
+        assert not server.connections["s"]
