@@ -1,18 +1,20 @@
-"""Stand-ins for the official Valkey, RabbitMQ and MariaDB images.
+"""Stand-ins for the official Valkey, RabbitMQ, MariaDB, MongoDB and OpenSearch images.
 
 They contain the real servers, from conda-forge and Debian, and match the official images' users,
 paths and entrypoints as far as the recipes rely on them. They have no tool that those images lack.
-The only deliberate difference is that RabbitMQ and MariaDB are tuned for a small test machine.
+The only deliberate difference is that all but Valkey are tuned for a small test machine.
 """
 
 from __future__ import annotations
 
 import io
+import struct
 import tarfile
+import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.recipes.images import BASE, PATH, debian_layer, stand_in, users_layer
+from tests.recipes.images import BASE, PATH, debian_layer, install_mongosh, stand_in, users_layer
 from tests.support import conda
 from tests.support.images import Image, layer_of
 
@@ -30,6 +32,16 @@ innodb_buffer_pool_size = 32M
 innodb_log_file_size = 16M
 !includedir /etc/mysql/conf.d/
 """
+_MONGOSH = """\
+#!/bin/sh
+exec /opt/node/bin/node /opt/mongosh/node_modules/mongosh/bin/mongosh.js "$@"
+"""
+_OPENSEARCH_YML = """\
+network.host: 0.0.0.0
+node.store.allow_mmap: false
+cluster.routing.allocation.disk.threshold_enabled: false
+"""
+_DESCRIPTOR_CHECK = "org/opensearch/bootstrap/BootstrapChecks$FileDescriptorCheck.class"
 
 
 def build_valkey() -> dict[str, Image]:
@@ -75,6 +87,68 @@ def build_mariadb() -> dict[str, Image]:
     return {"mariadb:11.8": _build_image(layers, "mariadbd", files, Volumes={"/var/lib/mysql": {}})}
 
 
+def build_mongodb() -> dict[str, Image]:
+    """Return the MongoDB image by its name. Raises Unavailable."""
+    trees = {"opt/mongosh": install_mongosh()}
+    for target, prefix, program in (
+        ("usr/local", conda.install("mongodb", "8.3", "mongod"), "mongod"),
+        ("opt/node", conda.install("nodejs", "22", "node"), "node"),
+    ):
+        trees[f"{target}/bin/{program}"] = prefix / "bin" / program
+        trees |= {f"{target}/lib/{path.name}": path for path in prefix.glob("lib/lib*.so*")}
+    layers = (*_build_base("mongodb", ["data/db", "data/configdb"]), _copy_trees(trees, ""))
+    volumes: dict[str, object] = {"/data/db": {}, "/data/configdb": {}}
+    files = {"usr/bin/mongosh": _MONGOSH}
+    return {"mongo:8.3": _build_image(layers, "mongod", files, Volumes=volumes)}
+
+
+def build_opensearch() -> dict[str, Image]:
+    """Return the OpenSearch image, without its plugins, by its name. Raises Unavailable."""
+    prefix, home = conda.install("opensearch", "3.5"), "usr/share/opensearch"
+    source = prefix / "libexec/opensearch"
+    names = ("agent", "bin", "lib", "modules/transport-netty4")
+    trees = {f"{home}/{name}": source / name for name in names}
+    trees |= {f"{home}/jdk": prefix / "lib/jvm"}
+    for library in ("z", "stdc++", "gcc_s"):
+        trees |= {f"{home}/{path.name}": path for path in prefix.glob(f"lib/lib{library}.so*")}
+    files = {f"{home}/config/{path.name}": path.read_bytes() for path in source.glob("config/*.*")}
+    files[f"{home}/config/opensearch.yml"] = _OPENSEARCH_YML.encode()
+    files[f"{home}/config/jvm.options"] += b"-XX:TieredStopAtLevel=1\n"
+    server = next(source.glob("lib/opensearch-3*.jar"))
+    files[f"{home}/lib/{server.name}"] = _lower_descriptor_minimum(server)
+    owned = [home, *(f"{home}/{name}" for name in ("config", "data", "logs", "plugins"))]
+    layers = (*_build_base("opensearch", [home]), _copy_trees(trees, "/src.zip"), layer_of(files))
+    layers_with_owner = (*layers, _own_directories(owned))
+    config = {"User": "opensearch", "WorkingDir": f"/{home}"}
+    image = _build_image(layers_with_owner, "opensearch", {}, **config)
+    return {"opensearchproject/opensearch:3.5.0": image}
+
+
+def _lower_descriptor_minimum(jar: Path) -> bytes:
+    """Return OpenSearch's server, changed to start with 4,096 file descriptors instead of 65,535.
+
+    Tests may run in a container with a lower hard limit, and no setting changes the minimum.
+    """
+    old, new = (struct.pack(">Bi", 3, number) for number in (65535, 4096))  # Integer constants.
+    out = io.BytesIO()
+    with zipfile.ZipFile(jar) as source, zipfile.ZipFile(out, "w") as target:
+        for name in source.namelist():
+            data = source.read(name)
+            target.writestr(name, data.replace(old, new) if name == _DESCRIPTOR_CHECK else data)
+    return out.getvalue()
+
+
+def _own_directories(names: Sequence[str]) -> bytes:
+    """Return a layer that gives directories to the image's user. Each layer resets their owner."""
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as tar:
+        for name in names:
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.mode, entry.uid, entry.gid = tarfile.DIRTYPE, 0o755, _UID, _UID
+            tar.addfile(entry)
+    return out.getvalue()
+
+
 def _build_base(user: str, directories: Sequence[str], *packages: str) -> tuple[bytes, bytes]:
     """Return Debian's files and the account of a user, whose home is the first directory."""
     owners = dict.fromkeys(directories, _UID)
@@ -94,10 +168,14 @@ def _build_image(
     return stand_in(*layers, layer, Entrypoint=["docker-entrypoint.sh"], Cmd=[command], **config)
 
 
-def _copy_trees(trees: Mapping[str, Path]) -> bytes:
-    """Return a layer with copies of files and directories, without Erlang's sources."""
+def _copy_trees(trees: Mapping[str, Path], left_out: str = "/src") -> bytes:
+    """Return a layer with copies of files and directories, except paths that end in `left_out`."""
+
+    def select(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        return None if left_out and entry.name.endswith(left_out) else entry
+
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         for name, path in trees.items():
-            tar.add(path, name, filter=lambda entry: None if entry.name.endswith("/src") else entry)
+            tar.add(path, name, filter=select)
     return out.getvalue()

@@ -14,10 +14,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.support import conda
 from tests.support.images import Image, digest_of, layer_of
 from tests.support.suite import suite_root
 
 SUITE = "trixie"
+MONGOSH = "mongosh@2.12.0"
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # What Debian's slim image provides to shell scripts.
 BASE = ("bash", "dash", "coreutils", "sed", "grep", "hostname", "util-linux", "libc-bin")
@@ -89,5 +91,19 @@ def install_libraries(requirements: Sequence[str]) -> Path:
         with tempfile.TemporaryDirectory(dir=cache) as directory:
             pip = (sys.executable, "-m", "pip", "install", "--quiet", "--only-binary", ":all:")
             subprocess.run((*pip, "--target", f"{directory}/site", *requirements), check=True)
+            Path(directory, "site").rename(target)
+    return target
+
+
+def install_mongosh() -> Path:
+    """Return a directory with MongoDB's shell from npm, downloading it on first use."""
+    node = conda.install("nodejs", "22", "node")
+    target = node.with_name(MONGOSH)
+    if not target.exists():
+        with tempfile.TemporaryDirectory(dir=node.parent) as directory:
+            npm = (node / "bin/npm", "install", "--silent", "--ignore-scripts", "--omit=optional")
+            environment = os.environ | {"PATH": f"{node}/bin:{os.environ['PATH']}"}
+            command = (*npm, "--prefix", f"{directory}/site", MONGOSH)
+            subprocess.run(command, env=environment, check=True)
             Path(directory, "site").rename(target)
     return target
