@@ -64,8 +64,12 @@ ABLATIONS = {
     "avoiding isolated nodes": _ablate(spread, "_ISOLATED", 0, "placed on the isolated node"),
     "avoiding lossy paths": _ablate(quality, "GAP_SCORE", 0, _UNROUTED, _LOSSY),
     "only persistent loss counts": _ablate(quality, "LOSSY_SCORE", 1, "slow paths get", _LOSSY),
-    "a lossy path stays avoided": _ablate(
-        quality, "RECOVERY_RESPONSES", 2, "no longer true", _LOSSY
+    # The verdicts may flap so quickly that routes and status never match the loss at all.
+    "a lossy path stays avoided": Ablation(
+        lambda patch: patch.setattr(quality, "RECOVERY_RESPONSES", 2),
+        _LOSSY,
+        range(2),
+        ("no longer true", _UNROUTED, "the status has"),
     ),
     "loss causes no writes": Ablation(
         _report_every_measurement, _LOSSY, range(2), ("without writes",)
