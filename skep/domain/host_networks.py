@@ -22,6 +22,13 @@ ROUTES_ATTRIBUTE = "network.routes"
 
 EGRESS_ATTRIBUTE = "network.egress-subnet"
 """The subnet of the node's egress network."""
+INGRESS_CONFLICTS_ATTRIBUTE = "network.ingress-conflicts"
+"""The ranges that the machine uses and that overlap its route to the ingress network, if any."""
+EGRESS_CONFLICTS_ATTRIBUTE = "network.egress-conflicts"
+"""The ranges that the machine uses and that overlap the node's egress subnet, if any."""
+
+INGRESS_REMEDY = "run 'skep cluster update --ingress-subnet auto'"
+EGRESS_REMEDY = 'drain the node, set "egress-subnet" in netproxy.json, and reboot it'
 
 DEFAULT_EGRESS_SUBNET = "172.29.0.0/16"
 """For a netproxy that has a network namespace to itself. `skep init` and `skep join` select one."""

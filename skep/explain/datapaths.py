@@ -15,6 +15,7 @@ from skep.domain.rows.datapaths import (
     PathTransport,
 )
 from skep.domain.rows.nodes import Node
+from skep.explain.host_networks import has_ingress_conflict
 
 NAMED_PEERS_LIMIT = 5
 
@@ -25,8 +26,11 @@ _TRANSPORTS = {
 }
 
 
-def describe_fault(name: str, fault: PathFault) -> str:
-    """Return one sentence that names the failed paths of a node and their likely cause."""
+def describe_fault(name: str, fault: PathFault, *, has_conflict: bool = False) -> str:
+    """Return one sentence that names the failed paths of a node and their likely cause.
+
+    `has_conflict` means that the node's machine uses a part of the ingress network.
+    """
     more = fault.peer_count - len(fault.peers)
     peers = ", ".join(fault.peers) + (f" and {more} more" if more > 0 else "")
     path = f"between {name} and {peers} over {_TRANSPORTS[fault.transport]}"
@@ -39,7 +43,10 @@ def describe_fault(name: str, fault: PathFault) -> str:
             f"full-size packets are lost {path}: the network's MTU is probably lower than the MTU "
             "of the nodes' interfaces"
         )
-    return f"no traffic passes {path}: {_describe_cause(name, fault)}"
+    cause = _describe_cause(name, fault)
+    if has_conflict:
+        cause = f"a network of {name} overlaps the ingress network; otherwise, {cause}"
+    return f"no traffic passes {path}: {cause}"
 
 
 def _describe_cause(name: str, fault: PathFault) -> str:
@@ -62,7 +69,10 @@ def _describe_cause(name: str, fault: PathFault) -> str:
 
 def describe_node(node: Node) -> tuple[str, ...]:
     """Return one sentence for each current fault of a node."""
-    return tuple(describe_fault(node.name, fault) for fault in node.current_path_faults)
+    return tuple(
+        describe_fault(node.name, fault, has_conflict=has_ingress_conflict(node))
+        for fault in node.current_path_faults
+    )
 
 
 def summarize_node(node: Node) -> str:

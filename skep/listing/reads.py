@@ -12,6 +12,7 @@ from skep.client import Cluster, NotFound, PermissionDenied
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Task
 from skep.explain import datapaths, outages
+from skep.explain.host_networks import describe_conflicts
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import list_revert_warnings
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
@@ -52,6 +53,7 @@ async def _nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
     ]
     for node in matching:
         notes += (f"skep: warning: {node.name}: {text}" for text in outages.describe_node(node))
+        notes += (f"skep: warning: {text}" for text in describe_conflicts(node))
         if node.jobs_end_at_ns is not None:
             from skep.explain import drains
 

@@ -30,7 +30,7 @@ NETWORK_DIRECTORIES = ("/etc/containers/networks", "/etc/cni/net.d")
 PODMAN, PODMAN_DEFAULT_NETWORK = "/usr/bin/podman", IPv4Network("10.88.0.0/16")
 _SUBNET = re.compile(r'"subnet"\s*:\s*"([0-9./]+)"')
 # An earlier cluster may have left these behind.
-SKEP_INTERFACES = ("skep-ing", "skep-gw")
+SKEP_INTERFACES = INGRESS_INTERFACE, EGRESS_INTERFACE = "skep-ing", "skep-gw"
 
 # From linux/rtnetlink.h.
 _HEADER, _ROUTE, _ATTRIBUTE = map(struct.Struct, ("=IHHII", "=8BI", "=HH"))
@@ -95,6 +95,13 @@ def list_used_networks(routes: Iterable[Route]) -> dict[IPv4Network, str]:
     used.update(_read_container_networks())
     used.update(_read_rules())
     used.update(_read_interface_networks())
+    used.update(list_routed_networks(routes))
+    return {network: text for network, text in used.items() if not network.is_loopback}
+
+
+def list_routed_networks(routes: Iterable[Route]) -> dict[IPv4Network, str]:
+    """Return the destinations and gateways of routes that are not Skep's, with descriptions."""
+    used = {}
     for route in routes:
         if route.interface in SKEP_INTERFACES:
             continue
@@ -104,7 +111,15 @@ def list_used_networks(routes: Iterable[Route]) -> dict[IPv4Network, str]:
             kind = "address" if route.is_local else "route to"
             interface = f" on {route.interface}" if route.interface else ""
             used[route.destination] = f"{kind} {route.destination}{interface}"
-    return {network: text for network, text in used.items() if not network.is_loopback}
+    return used
+
+
+def find_conflicts(
+    routes: Iterable[Route], used: Iterable[IPv4Network], interface: str
+) -> list[IPv4Network]:
+    """Return the ranges in `used` that overlap a route through one of Skep's interfaces."""
+    own = [route.destination for route in routes if route.interface == interface]
+    return [network for network in used if any(map(network.overlaps, own))]
 
 
 def name_servers(text: str) -> Iterator[IPv4Network]:

@@ -6,10 +6,12 @@ import json
 import re
 import shlex
 import socket
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
+from tests.support.images import archive_of, make_image
 from tests.support.local_cluster import eventually
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
@@ -113,6 +115,40 @@ def test_join_is_rejected_until_the_ingress_network_has_moved(topology: Topology
     take_advice(m1, m1.run("network", "doctor").stdout)
     assert "overlaps" not in m1.skep("network", "doctor")
     assert {download(topology.client, w1.address) for _ in range(4)} == {"m1", "w1"}
+
+
+def test_later_conflict_is_shown_until_containers_have_moved(topology: Topology) -> None:
+    m1, w1 = add_servers(topology, "m1", "w1")
+    w1.start_docker()
+    m1.skep("init", *PATIENT)
+    w1.join(m1)
+    (w1.disk / "var/lib/root/image.tar").write_bytes(archive_of({"tool:1": make_image()}))
+    w1.shell("docker load -i /var/lib/root/image.tar")
+    web = {
+        "image": "tool:1",
+        "x-engine": "docker",
+        "command": ["nc", "-ll", "-p", "80", "-e", "echo", "canary"],
+        "ports": ["8100:80"],
+        "deploy": {"placement": {"constraints": ["node.hostname==w1"]}},
+    }
+    m1.deploy("app", {"services": {"web": web}})
+    tasks = list_task_ids(m1)
+
+    w1.shell("docker network create --subnet 10.255.0.0/24 late")
+    warning = "node w1 uses 10.255.0.0/24, which overlaps the ingress network"
+    eventually(lambda: warning in m1.run("node", "ls").stderr, CONVERGE_S)
+    # This brings netproxy's periodic check forward.
+    assert m1.run("network", "doctor").returncode != 0
+    eventually(lambda: "Converging" in m1.skep("service", "ls"), CONVERGE_S)
+
+    take_advice(m1, m1.run("node", "ls").stderr)
+    for machine in (m1, w1):
+        dial = partial(socket.create_connection, (machine.address, 8100), 10.0)
+        with topology.client.call(dial) as connection:
+            assert connection.recv(100) == b"canary\n"
+    eventually(lambda: not m1.run("node", "ls").stderr, CONVERGE_S)
+    m1.skep("stack", "wait", "app")
+    assert list_task_ids(m1) == tasks
 
 
 def test_init_and_restore_stay_out_of_the_machines_networks(topology: Topology) -> None:

@@ -26,6 +26,8 @@ from skep.domain.base import Pairs, replace
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE, describe_mounts
 from skep.domain.host_networks import (
     ADDRESSES_ATTRIBUTE,
+    EGRESS_CONFLICTS_ATTRIBUTE,
+    INGRESS_CONFLICTS_ATTRIBUTE,
     ROUTES_ATTRIBUTE,
     format_addresses,
     format_routes,
@@ -281,9 +283,19 @@ def restic_notes() -> Pairs:
 def host_notes() -> Pairs:
     """Return the node attributes that list the machine's addresses and routes. Raises OSError."""
     routes = hostnet.read_routes()
+    used = hostnet.list_used_networks(routes)
+    # The managers cannot derive these from `ROUTES_ATTRIBUTE`, whose ranges may be widened.
+    conflicts = (
+        (name, format_routes(hostnet.find_conflicts(routes, used, interface)))
+        for name, interface in (
+            (INGRESS_CONFLICTS_ATTRIBUTE, hostnet.INGRESS_INTERFACE),
+            (EGRESS_CONFLICTS_ATTRIBUTE, hostnet.EGRESS_INTERFACE),
+        )
+    )
     return (
         (ADDRESSES_ATTRIBUTE, format_addresses(hostnet.list_addresses(routes))),
-        (ROUTES_ATTRIBUTE, format_routes(hostnet.list_used_networks(routes))),
+        (ROUTES_ATTRIBUTE, format_routes(used)),
+        *((name, ranges) for name, ranges in conflicts if ranges),
     )
 
 

@@ -30,6 +30,7 @@ from skep.domain.spec.service import (
 from skep.explain import canary, datapaths, jobs, outages, state
 from skep.explain.autoscale import describe_autoscaling
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
+from skep.explain.host_networks import describe_conflicts
 from skep.explain.images import describe_cached, list_cache_warnings
 from skep.explain.interruptions import describe_policy
 from skep.explain.listening import describe_unused_ports
@@ -174,6 +175,7 @@ def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
     for text in datapaths.describe_node(node):
         yield 0, "Data path", f"{datapaths.summarize_node(node)}: {text}"
     yield 0, "Outages", "; ".join(outages.describe_node(node)) or None
+    yield 0, "Conflicts", "; ".join(describe_conflicts(node)) or None
     yield 0, "Disk", description.disk_alert or None
     yield from label_lines("Notes", description.attributes)
 

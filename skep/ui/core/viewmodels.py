@@ -20,6 +20,7 @@ from skep.explain import datapaths, outages, state
 from skep.explain.changes import AnyRow, Change
 from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_status
+from skep.explain.host_networks import describe_conflicts
 from skep.explain.stacks import status_line
 
 
@@ -77,6 +78,8 @@ class NodeModel(ViewModel, frozen=True, kw_only=True, tag="node"):
     outage: str = ""
     """A few words for the node's unavailable components."""
     outage_details: tuple[str, ...] = ()
+    conflicts: tuple[str, ...] = ()
+    """Describes the machine's networks that overlap Skep's routes."""
     disk_alert: str = ""
     """Describes the disks that are full or nearly full."""
     is_disk_full: bool = False
@@ -292,6 +295,7 @@ def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
         is_isolated=node.is_isolated,
         outage=outages.summarize_node(node),
         outage_details=outages.describe_node(node),
+        conflicts=describe_conflicts(node),
         disk_alert=description.disk_alert,
         is_disk_full=bool(description.disk_problem) or description.is_engine_disk_full,
     )

@@ -53,7 +53,7 @@ export function node(main, live, ref) {
     const runningJobs = doc.jobs_end ? nodeTasks.filter((task) => task.is_at_work) : [];
     showActions(doc, runningJobs.length > 0);
     const jobs = runningJobs.length ? `waiting for jobs until ${clock(doc.jobs_end)}: ${runningJobs.map((task) => task.name).join(", ")}` : "";
-    setText(status, [nodeStatus(doc).text || "ready", jobs, doc.message, ...(doc.outage_details ?? []), ...(doc.path_problems ?? []), doc.disk_alert, summarizeTasks(nodeTasks)].filter(Boolean).join("  ·  "));
+    setText(status, [nodeStatus(doc).text || "ready", jobs, doc.message, ...(doc.outage_details ?? []), ...(doc.conflicts ?? []), ...(doc.path_problems ?? []), doc.disk_alert, summarizeTasks(nodeTasks)].filter(Boolean).join("  ·  "));
     const attributes = {
       Address: doc.address,
       Duplicates: doc.duplicates?.length ? `${doc.duplicates.join(", ")}; resolve with "skep node accept-duplicate" or "skep node dismiss-duplicate"` : "",

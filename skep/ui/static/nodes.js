@@ -211,6 +211,7 @@ export function nodeStatus(node) {
   const manager = node.manager;
   if (manager && !manager.is_reachable) return { look: "bad", text: "unreachable" };
   if (node.outage) return { look: "bad", text: node.outage };
+  if (node.conflicts?.length) return { look: "bad", text: "network conflict" };
   if (node.path_problems?.length) return { look: "bad", text: node.is_isolated ? "isolated" : "degraded data paths" };
   if (node.is_disk_full) return { look: "bad", text: "disk full" };
   if (node.availability === "drain") return { look: "busy", text: "drained" };

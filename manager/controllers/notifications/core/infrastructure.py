@@ -10,6 +10,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.outages import OutageStage
 from skep.explain import datapaths, outages
+from skep.explain.host_networks import describe_conflicts
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import describe_ahead, describe_unknown
 from skep.explain.text import join_names
@@ -51,6 +52,7 @@ def observe_nodes(view: View, unreachable: Collection[str], now_ns: int) -> Iter
         yield _check_node(view, node, unreachable, now_ns)
         yield _check_disk(node)
         yield _check_paths(node)
+        yield _check_conflicts(node)
         yield _check_outages(node)
         # The state of a node that runs tasks reflects only its agent.
         if node.control_address and node.runs_tasks:
@@ -141,6 +143,17 @@ def _check_paths(node: Node) -> Condition:
     problem = "is isolated from other nodes" if node.is_isolated else f"has {kind} data paths"
     details = [*datapaths.describe_node(node), "Details: skep network doctor"]
     return Condition(key, State.FAILING, f"Node {node.name} {problem}", details.copy, PATHS_DELAY_S)
+
+
+def _check_conflicts(node: Node) -> Condition:
+    key = f"conflicts/{node.id}"
+    if node.state is not NodeState.READY:
+        return Condition(key, State.UNKNOWN)
+    if details := [*describe_conflicts(node)]:
+        title = f"A network of node {node.name} conflicts with Skep's"
+        return Condition(key, State.FAILING, title, details.copy, PATHS_DELAY_S)
+    title = f"Node {node.name} has no conflicting networks anymore"
+    return Condition(key, State.HEALTHY, title, delay_s=PATHS_DELAY_S)
 
 
 def _check_outages(node: Node) -> Condition:

@@ -10,6 +10,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import PortMode
 from skep.explain.datapaths import describe_fault
+from skep.explain.host_networks import has_ingress_conflict
 from skep.manager.database.store.core.tables import View
 
 # `skep node ls` lists all of them.
@@ -23,7 +24,8 @@ def list_path_problems(view: View, service: Service, faulty: Sequence[Node]) -> 
     for node in faulty if tasks else ():
         for fault in node.current_path_faults:
             if _is_affected(view, service, tasks, node, fault):
-                problems.append(describe_fault(node.name, fault))
+                has_conflict = has_ingress_conflict(node)
+                problems.append(describe_fault(node.name, fault, has_conflict=has_conflict))
         if len(problems) >= PROBLEMS_LIMIT:
             break
     return tuple(problems[:PROBLEMS_LIMIT])

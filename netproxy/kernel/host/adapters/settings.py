@@ -95,13 +95,12 @@ def find_link_drift(expected: Mapping[str, HostLink]) -> Iterator[Drift]:
         for destination in destinations:
             if (actual := hostnet.find_interface(destination)) not in (name, "lo"):
                 subnet = find_subnet(destination, subnets)
-                yield Drift(
-                    node_error(
-                        f"the host routes {destination} to {actual or 'nowhere'} instead of "
-                        f"{name}; check 'ip route' and 'ip rule' for entries that cover {subnet}"
-                    ),
-                    partial(_restore_routes, index, host, subnets),
+                message = (
+                    f"the host routes {destination} to {actual or 'nowhere'} instead of {name}; "
+                    f"check 'ip route' and 'ip rule' for entries that cover {subnet}"
                 )
+                error = NetproxyError(message=message, scope=scope)
+                yield Drift(error, partial(_restore_routes, index, host, subnets))
                 break
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Network, ip_address
 from typing import Any
 
-from skep.domain.host_networks import describe_overlaps
+from skep.domain.host_networks import EGRESS_REMEDY, INGRESS_REMEDY, describe_overlaps
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, HOST_INGRESS
 from skep.netproxy.kernel.nft.core.reader import items_of
@@ -28,16 +28,11 @@ def describe_clashes(
     networks: Iterable[NetworkEntry], egress: str, used: Mapping[IPv4Network, str]
 ) -> Iterator[str]:
     """Yield a warning for each subnet that overlaps a range that the host uses."""
-    subnets = {
-        egress: (
-            "the egress subnet",
-            'drain the node, set "egress-subnet" in netproxy.json, and reboot it',
-        )
-    }
+    subnets = {egress: ("the egress subnet", EGRESS_REMEDY)}
     for network in networks:
         remedy = "recreate the network with another subnet"
         if network.is_ingress:
-            remedy = "run 'skep cluster update --ingress-subnet auto'"
+            remedy = INGRESS_REMEDY
         subnets.update(dict.fromkeys(network.subnets, (f"network {network.name}", remedy)))
     for subnet, (subject, remedy) in subnets.items():
         if clashes := describe_overlaps(IPv4Network(subnet), used):

@@ -6,6 +6,7 @@ import pytest
 
 from skep.domain import ingress
 from skep.domain.base import SECOND_NS, ClusterId, SecretId, replace
+from skep.domain.host_networks import EGRESS_CONFLICTS_ATTRIBUTE, INGRESS_CONFLICTS_ATTRIBUTE
 from skep.domain.rows.objects import Secret
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User, UserRole
@@ -183,6 +184,24 @@ def test_disk(shell: Shell, inbox: Inbox) -> None:
         assert len(text) < 2000
         assert "<!" not in text
         assert "@everyone" not in text
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        (INGRESS_CONFLICTS_ATTRIBUTE, "--ingress-subnet auto"),
+        (EGRESS_CONFLICTS_ATTRIBUTE, "netproxy.json"),
+    ],
+)
+def test_conflicting_network(shell: Shell, inbox: Inbox, name: str, remedy: str) -> None:
+    description = shell.cluster.node("w1").description
+    reported = replace(description, attributes=((name, "canary 10.255.0.0/24"),))
+    shell.cluster.put(shell.cluster.node("w1"), description=reported)
+    assert remedy in expect(shell, inbox, 30, "A network of node w1 conflicts with Skep's")
+    assert shell.skep("node ls") == 0
+    assert "node w1 uses 10.255.0.0/24, which overlaps" in shell.err
+    shell.cluster.put(shell.cluster.node("w1"), description=description)
+    expect(shell, inbox, 30, "Node w1 has no conflicting networks anymore")
 
 
 def test_ingress_certificate(shell: Shell, inbox: Inbox) -> None:

@@ -183,3 +183,11 @@ def test_changing_reports_cause_few_writes() -> None:
         stored |= due
         writes += len(due)
     assert 0 < writes <= 60 / datapaths.CHANGE_DELAY_S
+
+
+def test_conflicting_network_is_named_before_a_firewall() -> None:
+    fault = PathFault(
+        transport=PathTransport.VXLAN, state=PathState.DEAD, peers=("n2",), peer_count=1
+    )
+    assert "overlaps" not in describe_fault("n1", fault)
+    assert "VXLAN: a network of n1 overlaps" in describe_fault("n1", fault, has_conflict=True)
