@@ -15,7 +15,8 @@ from ipaddress import IPv4Network
 
 from skep.domain.base import NetworkId
 from skep.domain.host_networks import describe_overlaps, format_routes, iter_spare_subnets
-from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster, Network
 from skep.errors import ErrorKind, OperationError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.allocator.core import ingress
@@ -114,6 +115,25 @@ def describe_join_remedy(spare_subnet: str) -> str:
         f"run 'skep cluster update --ingress-subnet {spare_subnet}' on a manager, which briefly "
         "interrupts published ports, and then join again"
     )
+
+
+def check_remote_routes(
+    name: str, routes: Iterable[hostnet.Route], rows: Iterable[Network | Node]
+) -> None:
+    """Raise OperationError if another machine's routes would make `skep join` reject it.
+
+    `rows` holds the cluster's networks and nodes.
+    """
+    tables, used = Tables(), hostnet.list_routed_networks(routes)
+    for row in rows:
+        tables.put(row)
+    if (network := find_ingress_network(tables)) is None:
+        return
+    spare = ingress.find_spare_subnet(tables, network, format_routes(used))
+    try:
+        check_ingress(network.subnets, used, describe_join_remedy(spare))
+    except OperationError as error:
+        raise _refusal(f"{name}: {error}") from None
 
 
 def check_new_cluster(

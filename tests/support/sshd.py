@@ -24,6 +24,7 @@ USER, PASSWORD = "ada", "correct horse"
 
 PROGRAMS = {
     "id": 'cat "$SKEP_ROOT/uid"',
+    "ip": 'cat "$SKEP_ROOT/routes"',
     "dpkg": '[ "$1" != --print-architecture ] || cat "$SKEP_ROOT/arch"',
     "dpkg-query": '[ -e "$SKEP_ROOT/release" ] && echo "installed $(cat "$SKEP_ROOT/release")"',
     "apt-get": """

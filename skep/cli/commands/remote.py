@@ -14,7 +14,8 @@ from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.messages.joining import GetJoinTokenResponse
 from skep.domain.rows.nodes import Node, NodeRole, NodeState
-from skep.machine import mesh
+from skep.domain.rows.objects import Network
+from skep.machine import mesh, pools
 from skep.machine.packages import PackageFile, read_package
 from skep.machine.remote import cloudinit, facts, setup
 from skep.machine.remote.facts import Facts
@@ -42,6 +43,10 @@ def add(options: MachineAddOptions) -> None:
             machine_facts = await setup.gather_facts(host, invitation.managers)
             output.note(f"{host.name}: {facts.describe(machine_facts)}")
             setup.check(host, machine_facts, package, invitation.managers)
+            if facts.needs_install(machine_facts, package):
+                networks = [view.network for view in await cluster.networks.list()]
+                rows: list[Network | Node] = [*networks, *await cluster.nodes.list()]
+                pools.check_remote_routes(host.name, machine_facts.routes, rows)
             await host.become_root(machine_facts.uid)
             if machine_facts.is_node:
                 await _check_membership(cluster, host)

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
+from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
+from skep.explain.text import printable
 from skep.machine.packages import PackageFile
+from skep.runtime.hostnet import Route
 
 # Certificates are backdated by an hour and are valid for at least an hour.
 MAX_CLOCK_SKEW_S = 1800
@@ -32,6 +37,7 @@ esac
 say release "$installed"
 if [ -d "$root/run/systemd/system" ]; then say systemd yes; fi
 if [ -e "$root/etc/skep/agent.json" ]; then say node yes; fi
+say routes "$(ip -4 -json route show table all 2>/dev/null | head -c 1000000)"
 for manager in "$@"; do
     if timeout 3 bash -c 'exec 3<>"/dev/tcp/$0"' "$manager" 2>/dev/null; then
         say manager "$manager"
@@ -59,6 +65,7 @@ class Facts(NamedTuple):
     """Seconds by which the machine's clock is ahead of the local clock."""
     has_systemd: bool
     is_node: bool
+    routes: tuple[Route, ...] = ()
 
 
 def read(text: str, started_at_s: float, finished_at_s: float) -> Facts | None:
@@ -84,7 +91,21 @@ def read(text: str, started_at_s: float, finished_at_s: float) -> Facts | None:
         clock_skew_s=int(min(0, clock_s + 1 - started_at_s) or max(0, clock_s - finished_at_s)),
         has_systemd="systemd" in values,
         is_node="node" in values,
+        routes=_parse_routes(values.get("routes", "")),
     )
+
+
+def _parse_routes(text: str) -> tuple[Route, ...]:
+    """Parse the output of `ip -json route`. After an error, only `skep join` checks the routes."""
+    routes = []
+    with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
+        for item in json.loads(text):
+            if (kind := item.get("type", "unicast")) in ("unicast", "local"):
+                destination = IPv4Network(item["dst"].replace("default", "0.0.0.0/0"))
+                gateway = str(IPv4Address(item["gateway"])) if "gateway" in item else ""
+                interface = printable(item.get("dev", ""))
+                routes.append(Route(destination, interface, gateway, kind == "local"))
+    return tuple(routes)
 
 
 def _version(text: str) -> str:

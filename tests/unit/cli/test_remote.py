@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -146,6 +147,22 @@ def test_all_preflight_failures_are_reported_before_any_change(
     assert "Skep is not installed; specify a package" in shell.err
     assert not machine.read("joined")
     assert len(machine.commands) == 2
+
+
+def test_conflicting_route_is_reported_before_the_installation(
+    shell: Shell, machine: Machine, tmp_path: Path
+) -> None:
+    routes = [
+        {"dst": "default", "gateway": "192.168.1.1", "dev": "eth0"},
+        {"type": "blackhole", "dst": "172.16.0.0/12"},
+        {"dst": "10.0.0.0/8", "dev": "tun0", "table": "52"},
+    ]
+    machine.write("routes", json.dumps(routes))
+    arguments = ("--yes", "--package", package(tmp_path / "skep.deb"))
+    assert add_machine(shell, machine, *arguments) == 5
+    assert "overlaps this machine's route to 10.0.0.0/8 on tun0" in shell.err
+    assert len(machine.commands) == 1
+    assert "--ingress-subnet 172.16." in shell.err
 
 
 def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: Machine) -> None:
