@@ -211,10 +211,33 @@ def test_mesh_changes_reach_nodes_that_were_down(topology: Topology) -> None:
         links = machine.task_namespace().configure("ip link")
         assert re.findall(r"eth\d\S* \S+ mtu (\d+)", links) == ["1150", "1150"]
 
-    m1.skep("cluster", "update", "--mesh-mtu", "1328")
+    repeated_init = ("init", "--mesh", "--mesh-mtu", "1328")
+    take_advice(m1, check_rejected(m1, *repeated_init, saying="has an MTU of 1200"))
+    check_succeeds(m1, *repeated_init)
     m1.shell("systemctl restart skep-netproxy")
     mesh.check()
     assert "mtu 1278" in m1.configure("ip link show skep-ing")
+
+
+def test_loss_of_a_node_spares_another_home_with_its_address(topology: Topology) -> None:
+    m1 = topology.add_server("m1")
+    w1, w2 = topology.add_home_server("w1"), topology.add_home_server("w2")
+    assert w1.address == w2.address
+    mesh = Mesh(topology, m1, has_docker=False)
+    mesh.join(w1)
+    mesh.join(w2)
+    mesh.deploy()
+    eventually(mesh.serves_everywhere, CONVERGE_S)
+    target = (w1.address, 5432)
+    with (
+        w1.call(lambda: socket.create_server(target)) as server,
+        w1.task_namespace().call(lambda: socket.create_connection(target, 10.0)) as client,
+        server.accept()[0] as accepted,
+    ):
+        w2.power_off()
+        eventually(lambda: " reset=" in w1.read_log("skep-netproxy"), CONVERGE_S)
+        accepted.sendall(b"canary")
+        assert client.recv(100) == b"canary"
 
 
 @pytest.mark.parametrize(

@@ -64,9 +64,7 @@ def init(options: InitOptions) -> None:
     with host.locked(machine):
         _check_not_member(machine, "init")
         if machine.config_file(MANAGER).exists():
-            repeated.check_settings(
-                machine, location, options.mesh, options.mesh_mtu, options.wireguard_port
-            )
+            repeated.check_settings(machine, location, options.mesh, options.wireguard_port)
         else:
             output.note("initializing a new cluster")
             membership.init_cluster(
@@ -95,6 +93,8 @@ def init(options: InitOptions) -> None:
         node = _wait_until_ready(machine, "init", is_manager=True)
 
     async def script(cluster: Cluster) -> None:
+        if options.mesh_mtu is not None:
+            repeated.check_mesh_mtu(options.mesh_mtu, (await cluster.info()).cluster.mesh_mtu)
         if options.availability != Availability.ACTIVE.value:
             availability = Availability(options.availability)
             await cluster.nodes.update(node.id, availability=availability)

@@ -13,7 +13,6 @@ def check_settings(
     paths: Layout,
     location: MeshLocation,
     use_mesh: bool = False,
-    mesh_mtu: int | None = None,
     wireguard_port: int | None = None,
 ) -> None:
     """Raise OperationError if a network option differs from the node's configuration."""
@@ -27,12 +26,6 @@ def check_settings(
             "init --mesh --restore BACKUP'",
             ErrorKind.REFUSED,
         )
-    if mesh_mtu and mesh_mtu != netproxy.get("mesh-mtu"):
-        raise OperationError(
-            "this machine is already a node, and was set up with a different --mesh-mtu; to change "
-            f"it, run 'skep cluster update --mesh-mtu {mesh_mtu}'",
-            ErrorKind.REFUSED,
-        )
     for flag, requested, configured in (
         ("--wireguard-port", wireguard_port, netproxy.get("wireguard-port", WIREGUARD_PORT)),
         ("--public-addr", list(location.public_addresses), current.get("public_addresses")),
@@ -44,3 +37,13 @@ def check_settings(
                 "change it, run 'skep leave' first",
                 ErrorKind.REFUSED,
             )
+
+
+def check_mesh_mtu(requested: int, current: int) -> None:
+    """Raise OperationError if --mesh-mtu differs from the cluster's current setting."""
+    if requested != current:
+        raise OperationError(
+            f"the cluster already exists, and its mesh has an MTU of {current}; to change it, run "
+            f"'skep cluster update --mesh-mtu {requested}'",
+            ErrorKind.REFUSED,
+        )
