@@ -117,6 +117,33 @@ def test_a_proxy_takes_over_from_the_service_that_it_depends_on(site: Site) -> N
     assert Browser("other.test").get(site.routers[0]).version == "old"
 
 
+def test_an_update_moves_to_another_target_port(site: Site) -> None:
+    port = site.net.port()
+    browsers = Browser("", port), Browser("moved.test")
+
+    def deploy(version: str, target: int) -> None:
+        web = app(version, START_S="2")
+        web["command"][-1], web["healthcheck"]["x-tcp"] = str(target), target
+        web |= {"expose": [target], "ports": [f"{port}:{target}"], "x-http": "moved.test"}
+        web["deploy"] = {"replicas": 2, "update_config": {"monitor": "0s"}}
+        result = site.deploy("moved", web=web)
+        assert result.returncode == 0, result.stderr
+
+    def visit() -> set[str]:
+        return {browser.get(at).version for at in site.routers for browser in browsers}
+
+    deploy("old", TARGET)
+    site.net.settle()
+    eventually(lambda: visit() == {"old"}, WAIT_S)
+    seen = {"old"}
+    with ThreadPoolExecutor() as pool:
+        deploying = pool.submit(deploy, "new", TARGET + 1)
+        while not deploying.done():
+            seen |= visit()
+        deploying.result()
+    assert seen | visit() == {"old", "new"}
+
+
 def test_a_udp_client_follows_a_rename(site: Site) -> None:
     """In the kernel data plane, the switch may drop the one exchange that is in flight."""
     port = site.net.port()

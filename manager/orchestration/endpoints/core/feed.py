@@ -38,6 +38,7 @@ from skep.manager.orchestration.endpoints.core.handovers import with_handovers
 from skep.manager.orchestration.endpoints.core.node_view import EndpointIndex, NodeNetworks
 from skep.manager.orchestration.endpoints.core.projection import ServiceContext, project_service
 from skep.manager.orchestration.endpoints.core.sleep import with_sleep
+from skep.manager.orchestration.endpoints.core.targets import with_served_targets
 from skep.manager.orchestration.mesh import read_mesh_mtu
 from skep.manager.orchestration.services.metric_accounts import find_account
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
@@ -336,7 +337,7 @@ def _project(
     view: View, service: Service, down_nodes: Set[NodeId], mass_lost: Set[NodeId]
 ) -> ServiceEndpoints | None:
     tasks, attachments = (
-        view.tasks_of_service(service.id, include_extra=True),
+        tuple(view.tasks_of_service(service.id, include_extra=True)),
         _network_attachments(view, service),
     )
     stack = stack_name(view, service)
@@ -349,7 +350,7 @@ def _project(
         mass_lost_nodes=mass_lost,
     )
     projected = project_service(service, tasks, attachments, context)
-    return projected and with_sleep(projected, service)
+    return projected and with_sleep(with_served_targets(view, projected, service, tasks), service)
 
 
 class _Hostnames:
