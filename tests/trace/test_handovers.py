@@ -11,8 +11,8 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.claims import Claimant, add_requests, list_requests, resolve_claims
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.rows.listening import Listening
-from skep.domain.rows.objects import Network
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.objects import Network, Task
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.order import Condition
@@ -22,6 +22,7 @@ from skep.domain.spec.service import (
     HttpRoute,
     NetworkSpec,
     NetworkUse,
+    Placement,
     Port,
     PortMode,
     Protocol,
@@ -35,9 +36,10 @@ from skep.explain.handovers import describe_handover
 from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.services.listening import find_policy, record_listening
+from skep.manager.workloads.stacks.core.handover.storage import is_same_application
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop
+from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop, version_of
 from tests.trace.test_release_watch import crash
 from tests.trace.test_stack_order import after, exists, service, update
 from tests.trace.test_storage_handover import nodes_of, running
@@ -58,6 +60,8 @@ KINDS: dict[str, tuple[str, dict[str, Any]]] = {
     "route": (HOST, {"routes": (ROUTE,)}),
     "alias": ("api", {"networks": (NetworkUse(network="net", aliases=("api",)),)}),
 }
+HOST_NETWORK: dict[str, Any] = {"container": ContainerSpec(network_mode="host"), "networks": ()}
+GLOBAL = {"mode": ServiceMode.GLOBAL}
 every_kind = pytest.mark.parametrize(("entry", "fields"), KINDS.values(), ids=KINDS.keys())
 
 
@@ -308,7 +312,7 @@ def test_a_service_without_tasks_hands_over_to_one_without_tasks(stage: Stage) -
         {"ports": (HTTP,), "update": UpdatePolicy(order=UpdateOrder.STOP_FIRST)},
         {"ports": (HTTP,), "mounts": (DATA,)},
         {"ports": (HTTP,), "replicas": 3, "reservations": Resources(cpu_nano=5 * SECOND_NS)},
-        {"container": ContainerSpec(network_mode="host"), "networks": ()},
+        HOST_NETWORK,
     ],
     ids=["stop-first", "storage", "no capacity for both", "host network"],
 )
@@ -406,6 +410,114 @@ def test_a_new_service_may_publish_the_port_of_one_that_is_being_removed(stage: 
     stage.create(app("site", ports=(HTTP,), networks=()), "shop")
     run(stage, 4, stalled=("web",))
     assert (exists(stage, "web"), client.seen["80/tcp"][-1]) == (True, "site")
+
+
+def run_without(stage: Stage, name: str, node: str, instead: TaskState | None) -> None:
+    """Run the workers, of which one cannot prepare a service's tasks."""
+
+    def behave(task: Task, state: TaskState | None) -> TaskState | None:
+        is_affected = (task.service_name, task.node_id) == (name, node)
+        return instead if is_affected and state in (TaskState.READY, TaskState.RUNNING) else state
+
+    for _ in range(3):
+        while stage.settle() + stage.work(behave):
+            pass
+        stage.advance(2.0)
+
+
+@pytest.mark.parametrize("instead", [None, TaskState.REJECTED], ids=["slow", "rejected"])
+@pytest.mark.parametrize(
+    "fields",
+    [{"mounts": (DATA,), "replicas": 2}, HOST_NETWORK | GLOBAL, KINDS["host mode"][1]],
+    ids=["storage", "host network", "host mode"],
+)
+def test_one_prepared_replica_does_not_stop_all_old_ones(
+    stage: Stage, fields: dict[str, Any], instead: TaskState | None
+) -> None:
+    start(stage, [], app("web", **fields))
+    before = running(stage, "web")
+    deploy(stage, app("site", **fields))
+    run_without(stage, "site", "n2", instead)
+    assert [task for task in running(stage, "web") if task.is_wanted] == before
+    assert update(stage).state is not UpdateState.COMPLETED
+
+
+@pytest.mark.parametrize("fields", [{"ports": (HTTP,)}, HOST_NETWORK], ids=["port", "host network"])
+def test_a_global_successor_without_a_node_fails_the_deploy(
+    stage: Stage, fields: dict[str, Any]
+) -> None:
+    start(stage, [], app("web", **fields | GLOBAL))
+    before = running(stage, "web")
+    typo = Placement(constraints=("node.labels.typo==1",))
+    deploy(stage, app("site", placement=typo, **fields | GLOBAL))
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert running(stage, "web") == before
+
+
+def test_a_rollback_restores_what_a_superseded_deploy_has_stopped(stage: Stage) -> None:
+    fields: dict[str, Any] = {
+        "ports": (HTTP,),
+        "update": UpdatePolicy(order=UpdateOrder.STOP_FIRST),
+    }
+    client = start(stage, ["80/tcp"], app("web", **fields))
+    for others in ((), (app("other"),)):
+        deploy(stage, app("site", CRASHING, **fields), *others)
+        run(stage, 6)
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 10)
+    assert client.seen["80/tcp"][-1] == "web"
+
+
+def test_a_rollback_knows_of_a_superseded_rename_with_storage(stage: Stage) -> None:
+    start(stage, [], app("db", mounts=(DATA,)))
+    for version in (1, UNPULLABLE):
+        deploy(stage, app("postgres", mounts=(DATA,)), app("other", version))
+        run(stage, 6, stalled=("other",))
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 10)
+    assert [item.name for item in stage.stack().spec.services] == ["postgres"]
+
+
+@pytest.mark.parametrize("is_route", [False, True], ids=["port", "route"])
+def test_traffic_follows_the_tasks_to_another_target_port(stage: Stage, is_route: bool) -> None:
+    def make(version: int, target: int) -> ServiceSpec:
+        port, route = replace(HTTP, target=target), replace(ROUTE, port=target)
+        fields = {"routes": (route,)} if is_route else {"ports": (port,)}
+        return app("web", version, replicas=4, **fields)
+
+    client = start(stage, [], make(1, 80))
+    seen: list[tuple[int, int]] = []
+    look = stage.store.on_commit
+
+    def connect(changes: list[Change]) -> None:
+        look(changes)
+        if stage.service("web").ports != stage.service("web").spec.ports:
+            return  # Unlike the stage, the store allocates ports in the same command.
+        [web] = client.services
+        labels = (int(value) for label, value in web.router_labels if label.endswith(".port"))
+        [target] = (*labels, *(port.target for port in web.ports))
+        tasks = [stage.store.tables.get(Task, item.task_id) for item in web.endpoints]
+        assert len(tasks) >= 2
+        seen.extend((version_of(stage, task), target) for task in tasks if task)
+
+    stage.store.on_commit = connect
+    deploy(stage, make(UNPULLABLE, 8080))
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 10)
+    deploy(stage, make(2, 8080))
+    finish(stage)
+    assert set(seen) == {(1, 80), (2, 8080)}
+
+
+def test_a_successor_with_the_old_name_as_an_alias_inherits_its_virtual_ip(stage: Stage) -> None:
+    start(stage, [], app("web"))
+    [cached] = stage.service("web").vips
+    deploy(stage, app("site", networks=(NetworkUse(network="net", aliases=("web",)),)))
+    finish(stage, seconds=8)
+    assert cached in stage.service("site").vips
+
+
+def test_a_container_is_not_the_same_application_as_a_process() -> None:
+    assert not is_same_application(app("site"), service("web"))
 
 
 def test_a_plan_lists_the_handovers(stage: Stage) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import ServiceMode
 from skep.manager.database.store.core.tables import View
 
 _PREPARED = (TaskState.READY, TaskState.STARTING, TaskState.RUNNING)
@@ -48,6 +50,26 @@ def awaits_predecessor(view: View, service: Service, writers: Iterable[Task]) ->
         ):
             return True
     return False
+
+
+def leaves_gap(view: View, service: Service, predecessors: Iterable[Service]) -> bool:
+    """Return whether a converged successor cannot run where its predecessors still serve.
+
+    A global service converges without the nodes that reject it, and even without any node.
+    """
+    if service.spec.mode is not ServiceMode.GLOBAL:
+        return False
+    served = {
+        task.node_id
+        for old in predecessors
+        if old.handover and not old.handover.is_switched
+        if any(new.name == service.name for new in old.handover.successors)
+        for task in filter(is_serving, view.tasks_of_service(old.id))
+    }
+    tasks = [t for t in view.tasks_of_service(service.id) if t.revision == service.task_revision]
+    running = {task.node_id for task in tasks if is_serving(task)}
+    rejected = {task.node_id for task in tasks if task.status.state is TaskState.REJECTED}
+    return bool(served & (rejected - running) if running else served)
 
 
 def _stops_for(old: Service, service: Service) -> bool:

@@ -71,7 +71,8 @@ def _names_on(view: View, network: Network) -> Records:
         if service.is_removing:
             continue
         task_addresses = {_address(task, network.id) for task in _serving(view, service)} - {""}
-        vips = {vip.address for vip in service.vips if vip.network_id == network.id}
+        # Further virtual IPs only serve the clients that resolved them earlier.
+        vips = set([vip.address for vip in service.vips if vip.network_id == network.id][:1])
         service_addresses = (
             task_addresses if service.spec.endpoint_mode is EndpointMode.DNSRR else vips
         )

@@ -25,6 +25,7 @@ from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
+from skep.manager.orchestration.services.handovers import leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
@@ -48,8 +49,9 @@ class DependencyChecker:
         self._view = view
         self._now_ns = now_ns
         self._update = update
-        rows = (row for row in view.all(Service) if row.handover and row.stack_id == stack.id)
+        rows = [row for row in view.all(Service) if row.handover and row.stack_id == stack.id]
         self._successors = {new.name for row in rows for new in row.list_successors()}
+        self._predecessors = rows
         # A deploy must not complete without a service that replaces another.
         self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
         self._dependencies: dict[str, list[Dependency]] = {}
@@ -180,6 +182,8 @@ class DependencyChecker:
     def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
         update = status.service.update
         if self._is_healthy(status):
+            if not self.is_rollback and leaves_gap(self._view, status.service, self._predecessors):
+                return _problems(status) or "it cannot run where the service that it replaces does"
             is_rolled_back = status.service.is_rolled_back
             return update.reason or update.message if is_rolled_back and update else ""
         if status.phase in _FAILED and update is not None and not update.is_requested:

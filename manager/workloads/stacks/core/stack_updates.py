@@ -79,7 +79,7 @@ def start_update(
     ]
     changes += _restarts(tx, stack, before)
     writers = partial_rollback.started_writers(tx, stack, removed)
-    return StackUpdate(
+    update = StackUpdate(
         state=UpdateState.UPDATING,
         revision=stack.revision,
         base_revision=stack.complete_revision or None,
@@ -92,6 +92,24 @@ def start_update(
         message="update in progress",
         author=author_of(tx),
         restorable=_find_restorable(tx, stack, removed, writers),
+    )
+    return _with_retired(tx, stack, update, old) if old is not None and is_unfinished else update
+
+
+def _with_retired(view: View, stack: Stack, update: StackUpdate, old: StackUpdate) -> StackUpdate:
+    """Add the services that an unfinished update has already stopped for their successors.
+
+    A rollback returns to the revision before both updates, so it has to account for them.
+    """
+    declared = {spec.name for spec in stack.spec.services}
+    rows = ((name, view.named(Service, name)) for name in old.removed if name not in declared)
+    gone = [name for name, row in rows if row is None or row.is_removing]
+    writers = (spec for spec in old.removed_writers if spec.name in gone)
+    return replace(
+        update,
+        removed=(*update.removed, *gone),
+        removed_writers=(*update.removed_writers, *writers),
+        restorable=(*update.restorable, *(name for name in old.restorable if name in gone)),
     )
 
 

@@ -102,7 +102,7 @@ def _advance(
     is_stop_first = any(new.is_stop_first for new in successors)
     is_switched = _should_switch(tx, old, successors, checker)
     may_stop = is_crowded or (
-        _are_prepared(tx, successors, checker) if is_stop_first else is_switched
+        _are_prepared(tx, old, successors, checker) if is_stop_first else is_switched
     )
     has_writer = is_stop_first or any(new.is_heir for new in successors)
     if handover.is_pruned and may_stop and (has_writer or is_crowded):
@@ -141,7 +141,9 @@ def _is_up(view: View, name: str, checker: DependencyChecker) -> bool:
     return not _should_have_tasks(new) or any(map(is_serving, _list_new_tasks(view, new)))
 
 
-def _are_prepared(view: View, successors: Sequence[Successor], checker: DependencyChecker) -> bool:
+def _are_prepared(
+    view: View, old: Service, successors: Sequence[Successor], checker: DependencyChecker
+) -> bool:
     """Return whether the successors have proven all that they can while the predecessor runs.
 
     Successors that wait for a dependency are left out, because it may need the predecessor's exit.
@@ -152,23 +154,32 @@ def _are_prepared(view: View, successors: Sequence[Successor], checker: Dependen
         if not checker.is_waiting(new.name)
     )
     present = [(new, row) for new, row in rows if row is not None]
+    serving = len({task.slot for task in view.tasks_of_service(old.id) if is_serving(task)})
     return any(new.is_stop_first for new, _ in present) and all(
-        _is_prepared(view, row, is_stop_first=new.is_stop_first) for new, row in present
+        _is_prepared(view, row, serving, is_stop_first=new.is_stop_first) for new, row in present
     )
 
 
-def _is_prepared(view: View, new: Service, *, is_stop_first: bool) -> bool:
+def _is_prepared(view: View, new: Service, needed: int, *, is_stop_first: bool) -> bool:
+    """Return whether all slots of a successor are prepared, or at least `needed` of them."""
     if not _should_have_tasks(new):
         return True
     if new.is_rolled_back:
         return False
-    return any(
-        task.status.state is TaskState.READY and _has_engine(view, task, new)
-        if task.desired_state is DesiredState.READY
-        # It may not become healthy until a stop-first successor has started.
-        else task.status.is_available or (task.status.is_up and not is_stop_first)
-        for task in _list_new_tasks(view, new)
-    )
+    tasks = _list_new_tasks(view, new)
+    prepared = {
+        task.slot
+        for task in tasks
+        if (
+            task.status.state is TaskState.READY and _has_engine(view, task, new)
+            if task.desired_state is DesiredState.READY
+            # It may not become healthy until a stop-first successor has started.
+            else task.status.is_available or (task.status.is_up and not is_stop_first)
+        )
+    }
+    # The tasks of other successors may need the resources that the predecessor frees.
+    slots = {task.slot for task in tasks if is_stop_first or task.node_id is not None}
+    return bool(prepared) and len(prepared) >= min(needed, len(slots))
 
 
 def _has_engine(view: View, task: Task, service: Service) -> bool:
@@ -234,7 +245,7 @@ def _pass_on_claims(tx: Transaction, old: Service) -> None:
 
 
 def _pass_on_vips(tx: Transaction, old: Service) -> Service:
-    """Move the virtual IPs behind a service's aliases to the successors, and return the service.
+    """Move the virtual IPs behind a service's names to the successors, and return the service.
 
     Clients such as nginx resolve a name only when they start.
     """
@@ -242,6 +253,7 @@ def _pass_on_vips(tx: Transaction, old: Service) -> Service:
     # If a later deploy has followed the switch, the aliases count as withheld.
     has_served = any(task.healthy_at_ns for task in tx.tasks_of_service(old.id))
     aliases = {*handover.released.aliases, *(handover.withheld.aliases if has_served else ())}
+    aliases.update((use.network, old.name) for use in old.spec.task.networks)
     for new in tuple(tx.all(Service)) if aliases else ():
         is_leaving = new.is_removing or (new.handover is not None and new.handover.is_pruned)
         if new.id == old.id or new.stack_id != old.stack_id or is_leaving:

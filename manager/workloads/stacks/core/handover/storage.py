@@ -308,7 +308,9 @@ def _has_same_target(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
 
 
 def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
-    return parse_image(spec.task.run.image).name == parse_image(other.task.run.image).name
+    first, second = spec.task.run.image, other.task.run.image
+    # A process has no image.
+    return bool(first and second) and parse_image(first).name == parse_image(second).name
 
 
 def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None:
