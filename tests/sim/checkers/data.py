@@ -236,8 +236,10 @@ class DataChecker:
             if is_fenced or not was_lost:
                 return str(directory)
         # A task that was lost before it started may start on its return, next to its replacement.
-        is_late = self._lost_at.get(new.machine, 0) >= self._created_at[new.task.id]
-        was_lost |= is_late and new.machine != old.machine
+        new_at = self._created_at[new.task.id]
+        is_late = new_at < created_at and self._lost_at.get(new.machine, 0) >= new_at
+        is_exclusive = new.assignment.spec.task.is_exclusive
+        was_lost |= is_late and new.machine != old.machine and not is_exclusive
         is_same_slot = (new.task.service_id, new.task.slot) == (old.task.service_id, old.task.slot)
         is_stop_first = is_same_slot and orders == {UpdateOrder.STOP_FIRST}
         return "its stop-first slot" if is_stop_first and not was_lost else ""
