@@ -137,6 +137,7 @@ SCENARIOS = {
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",
     "outages": "tests.sim.scenarios.returning_nodes:outages",
     "returns": "tests.sim.scenarios.returning_nodes:returns",
+    "image-copies": "tests.sim.scenarios.image_copies:image_copies",
     "mass-partition": "tests.sim.scenarios.mass_loss:mass_partition",
     "mass-failure": "tests.sim.scenarios.mass_loss:mass_failure",
     "mass-loss-in-rollout": "tests.sim.scenarios.mass_loss:mass_loss_in_rollout",

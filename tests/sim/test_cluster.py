@@ -169,6 +169,11 @@ def test_replacements_are_paced_after_mass_loss(jobs: dict[Job, Future[Any]], jo
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("image-copies", 0), ids=_name)
+def test_images_outlast_their_registry(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("returns", 1), ids=_name)
 def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

@@ -142,6 +142,8 @@ class EngineHost:
 
     def __post_init__(self) -> None:
         self.daemon = Daemon(self.world, self.machine)
+        # Raises Retryable if the machine cannot get an image.
+        self.pull: Callable[[], None] = lambda: None
 
     def running(self) -> set[TaskId]:
         """Return the IDs of the tasks with a live process."""
@@ -265,6 +267,7 @@ class EngineHost:
     def prepare(self, assignment: Assignment, files: Mapping[str, bytes]) -> None:
         if failure_mode(assignment.spec) is Bad.IMAGE:
             raise Rejected("there is no such image")
+        self.pull()
         if self.rng.random() < self.behavior.prepare_error:
             raise self._error("can't be prepared")
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
