@@ -22,6 +22,7 @@ from skep.worker.engine.adapters.probe_sockets import (
     ProbedTask,
     find_descriptors,
     list_listeners,
+    read_listeners,
 )
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.listeners import TASK_DNS, Listener, is_reachable, is_task_address
@@ -66,7 +67,7 @@ class PortWatcher:
 
     async def watch(self, task: ProbedTask, pid: int, watch: PortWatch) -> PortState:
         """See `Engine.watch_ports`. `pid` is the task's main process."""
-        state, inodes = await self._inspect(task, watch)
+        state, inodes = await self._inspect(task, pid, watch)
         if watch.known is Listening.YES:
             descriptor: _Socket | None = None
             searched: set[int] = set()
@@ -75,19 +76,19 @@ class PortWatcher:
                     descriptor = await self._work.in_thread(_find_descriptor, task, pid, inodes)
                     searched = inodes
                 await self._wait_for_sweep(descriptor)
-                state, inodes = await self._inspect(task, watch)
+                state, inodes = await self._inspect(task, pid, watch)
                 if not inodes:
                     await self._clock.sleep(RELOAD_S)
-                    state, inodes = await self._inspect(task, watch)
+                    state, inodes = await self._inspect(task, pid, watch)
         elif watch.known is Listening.WAIVED:
             while not inodes:
                 await self._wait_for_sweep(None)
-                state, inodes = await self._inspect(task, watch)
+                state, inodes = await self._inspect(task, pid, watch)
         elif watch.known is not Listening.UNKNOWN and not inodes:
-            return await self._poll(task, watch)
+            return await self._poll(task, pid, watch)
         return state
 
-    async def _poll(self, task: ProbedTask, watch: PortWatch) -> PortState:
+    async def _poll(self, task: ProbedTask, pid: int, watch: PortWatch) -> PortState:
         now = self._clock.now
         since = now() - watch.age_s
         deadline = math.inf if watch.timeout_s is None else now() + watch.timeout_s
@@ -97,16 +98,18 @@ class PortWatcher:
                 delay_s = min(max((now() - since) * POLL_FRACTION, MIN_POLL_S), MAX_POLL_S)
                 delay_s = max(delay_s, self._polling * POLL_SPACING_S)
                 await self._clock.sleep(max(0.0, min(delay_s, deadline - now())))
-                state, inodes = await self._inspect(task, watch)
+                state, inodes = await self._inspect(task, pid, watch)
                 if inodes or now() >= deadline:
                     return state
         finally:
             self._polling -= 1
 
-    async def _inspect(self, task: ProbedTask, watch: PortWatch) -> tuple[PortState, set[int]]:
+    async def _inspect(
+        self, task: ProbedTask, pid: int, watch: PortWatch
+    ) -> tuple[PortState, set[int]]:
         """Return the state of a task's ports, and the inodes of the sockets that count."""
         try:
-            listeners = await self._work.in_thread(_list_own_listeners, task, watch)
+            listeners = await self._work.in_thread(_list_own_listeners, task, pid, watch)
         except PermissionError:
             raise Rejected("the agent is not permitted to access the task's network") from None
         except RuntimeError as error:  # No thread could be started.
@@ -145,12 +148,16 @@ class PortWatcher:
         self._sweep_timer = loop.call_later(SWEEP_PERIOD_S, self._sweep) if self._idle else None
 
 
-def _list_own_listeners(task: ProbedTask, watch: PortWatch) -> list[Listener]:
+def _list_own_listeners(task: ProbedTask, pid: int, watch: PortWatch) -> list[Listener]:
     """Return the task's listeners on the watched ports. Blocks."""
     ports = set(watch.ports)
+    try:
+        listeners = list_listeners(task, watch.ports[0] if len(ports) == 1 else 0)
+    except OSError:  # The agent runs without root, or the kernel has no tcp_diag module.
+        listeners = read_listeners(pid)
     listeners = [
         listener
-        for listener in list_listeners(task, watch.ports[0] if len(ports) == 1 else 0)
+        for listener in listeners
         if (listener.port in ports or not ports) and listener.address != TASK_DNS
     ]
     if task.list_pids is None or not listeners:

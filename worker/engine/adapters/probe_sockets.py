@@ -22,6 +22,7 @@ from skep.worker.engine.core.listeners import (
     choose_addresses,
     decode_listeners,
     encode_query,
+    parse_listeners,
 )
 
 T = TypeVar("T")
@@ -79,6 +80,16 @@ def is_still_listening(task: ProbedTask, port: int, address: str) -> bool:
 def list_listeners(task: ProbedTask, port: int) -> list[Listener]:
     """Return all listeners in a task's namespace on a port, or on any port if it is 0."""
     return _run_in(task.namespace, lambda: _list_listeners(port))
+
+
+def read_listeners(pid: int) -> list[Listener]:
+    """Return all listeners in a process's namespace. This is slower, but needs no privileges."""
+    with open(f"/proc/{pid}/net/tcp", encoding="ascii") as file:
+        listeners = parse_listeners(file)
+    # The file does not exist if IPv6 is disabled.
+    with contextlib.suppress(FileNotFoundError), open(f"{file.name}6", encoding="ascii") as file:
+        listeners += parse_listeners(file)
+    return listeners
 
 
 def _run_in(namespace: str, work: Callable[[], T]) -> T:

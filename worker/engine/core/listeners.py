@@ -6,8 +6,9 @@ A probe needs no configured address, and cannot be pointed at anything but the t
 from __future__ import annotations
 
 import ipaddress
+import itertools
 import struct
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 # Servers listen on one or two addresses. Each address costs a socket.
@@ -66,6 +67,24 @@ def decode_listeners(datagram: bytes, port: int) -> tuple[list[Listener], bool]:
             listeners.append(Listener(host, inode, number, _is_ipv6_only(attributes)))
         offset += size + -size % 4
     return listeners, False
+
+
+def parse_listeners(lines: Iterable[str]) -> list[Listener]:
+    """Return the listeners in /proc/PID/net/tcp or tcp6, which list them before all connections.
+
+    These files do not show whether a socket is for IPv6 only.
+    """
+    listeners = []
+    for line in itertools.islice(lines, 1, None):
+        fields = line.split()
+        if int(fields[3], 16) != _TCP_LISTEN:
+            break
+        words, _, port = fields[1].partition(":")
+        numbers = [int(words[start : start + 8], 16) for start in range(0, len(words), 8)]
+        address = ipaddress.ip_address(struct.pack(f"={len(numbers)}I", *numbers))
+        host = str(getattr(address, "ipv4_mapped", None) or address)
+        listeners.append(Listener(host, int(fields[9]), int(port, 16)))
+    return listeners
 
 
 def _is_ipv6_only(attributes: bytes) -> bool:

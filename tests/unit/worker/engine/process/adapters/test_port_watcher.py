@@ -76,6 +76,25 @@ def test_only_addresses_that_clients_reach_count(
     run_with_harness(tmp_path, body)
 
 
+@pytest.mark.parametrize("address", [OWN, "::", f"::ffff:{OWN}", "127.0.0.1"])
+def test_listeners_are_found_without_entering_the_namespace(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
+) -> None:
+    def deny(*_: object) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr(port_watcher, "list_listeners", deny)
+
+    async def body(harness: Harness) -> None:
+        watch = build_watch()
+        await serve(harness, watch, address)
+        state = await harness.engine.watch_ports(T1, watch)
+        expected = (False, address) if address == "127.0.0.1" else (True, "")
+        assert (state.is_listening, state.unreachable_address) == expected
+
+    run_with_harness(tmp_path, body)
+
+
 def test_listener_of_another_process_does_not_count(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:
         watch = replace(build_watch(), known=Listening.AWAITED, timeout_s=0.05)
