@@ -11,6 +11,7 @@ from skep.domain.messages.control import OverrideScope
 from skep.domain.options.option import with_value
 from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.holds import ServiceHold
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.stop_checks import StopCheckResult
@@ -180,3 +181,20 @@ def test_automatic_rollback_waits_for_half_of_its_deadline() -> None:
     stage.advance(150)
     run_for(stage, 10)
     assert (revisions(stage), state(stage)) == ([1, 1, 1], UpdateState.ROLLBACK_COMPLETED)
+
+
+def test_automatic_rollback_does_not_excuse_a_drain() -> None:
+    policy = UpdatePolicy(monitor_ns=60 * SECOND_NS, failure_action=FailureAction.ROLLBACK)
+    rollback = UpdatePolicy(monitor_ns=3600 * SECOND_NS)
+    stage = start(checked(rollback=rollback))
+    stage.update(checked("2", update=policy, rollback=rollback))
+    run_for(stage, 2)
+    respond(stage, *requested(stage))
+    run_for(stage, 2)
+    stage.report(serving(stage)["db.1"], TaskState.FAILED, "exit 1")
+    run_for(stage, 10)
+    stage.set_availability(serving(stage)["db.3"].node_id or "", Availability.DRAIN)
+    run_for(stage, 3)
+    stage.advance(200)
+    assert (run_for(stage, 3), state(stage)) == (3, UpdateState.ROLLBACK_STARTED)
+    assert [task.name for task in requested(stage)] == ["db.3"]
