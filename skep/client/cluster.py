@@ -12,7 +12,7 @@ from skep.client import streams
 from skep.client.autolock import Autolock
 from skep.client.budgets import Budgets, budget_waits
 from skep.client.calls import Caller
-from skep.client.convergence import Refs, ServiceWaiter, drain_text
+from skep.client.convergence import Refs, ServiceWaiter
 from skep.client.env import ClientEnv
 from skep.client.errors import ClientError, NotConverged, OutcomeUnknown, Unavailable
 from skep.client.history import History
@@ -504,7 +504,7 @@ class Cluster:
             NotFound: A node does not exist.
             NotConverged: Tasks remain after the timeout. The message lists them.
         """
-        from skep.explain.drains import without_routers
+        from skep.explain.drains import drain_text, without_routers
 
         clock = self._caller.clock
         started_at = clock.now()

@@ -21,14 +21,11 @@ from skep.client.errors import (
 )
 from skep.domain.base import SECOND_NS, ServiceId
 from skep.domain.messages.control import ServiceView
-from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import PROCESS, FailureAction, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import state
-from skep.explain.conditions import describe_status
-from skep.explain.text import format_time
 from skep.runtime.env import Clock
 
 # Right after a write, a service may still show the outcome of the previous update. Managers react
@@ -304,45 +301,6 @@ def counts_text(view: ServiceView) -> str:
     reasons = "; ".join(filter(None, (update_message, *state.problems(view))))
     detail = f" ({reasons})" if reasons else ""
     return f"{view.service.name} {view.running}/{view.desired}{detail}"
-
-
-def drain_text(
-    node: Node, tasks: Sequence[Task], remaining: Sequence[Task], waits: Mapping[str, str]
-) -> str:
-    """Describe why each remaining task on a drained node has not stopped yet.
-
-    `tasks` must contain all unfinished tasks in the cluster. `waits` is the result of
-    `budget_waits`.
-    """
-    texts = (
-        (task.is_wanted and waits.get(task.service_id)) or _eviction_text(task, node, tasks)
-        for task in remaining
-    )
-    return "; ".join(dict.fromkeys(texts))
-
-
-def _eviction_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
-    if not task.is_wanted:
-        return f"{task.name} is stopping"
-    if task.is_active_job_task and node.jobs_end_at_ns is not None:
-        return f"{task.name} is a job and may run until {format_time(node.jobs_end_at_ns)}"
-    replacements = [
-        candidate
-        for candidate in tasks
-        if (candidate.service_id, candidate.slot) == (task.service_id, task.slot)
-        and candidate.id != task.id
-        and candidate.node_id != task.node_id
-        and candidate.is_wanted
-    ]
-    if not replacements:
-        return f"{task.name} has no replacement yet"
-    latest = max(replacements, key=lambda candidate: (candidate.created_at_ns, candidate.id))
-    detail = (
-        f": {describe_status(latest.status)}"
-        if latest.node_id is None and describe_status(latest.status)
-        else ""
-    )
-    return f"{task.name} is waiting for its replacement ({latest.status.state.value}{detail})"
 
 
 # ------------------------------------------------------------------------------- timeouts

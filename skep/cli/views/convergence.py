@@ -13,7 +13,7 @@ from skep.client import (
     TasksFailed,
     UpdatePaused,
 )
-from skep.client.convergence import ROLLBACK_STATES, drain_text, is_unschedulable
+from skep.client.convergence import ROLLBACK_STATES, is_unschedulable
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.logs import LogLine
@@ -25,6 +25,7 @@ from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.explain import canary, jobs, listening, remedies, state
 from skep.explain.advice import as_advice
 from skep.explain.conditions import describe_status
+from skep.explain.drains import drain_text
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names, printable, short_id
 

@@ -190,11 +190,13 @@ def _move_successors(snapshot: Snapshot, slot: Slot, old: Task) -> list[Task]:
 def awaits_listener(snapshot: Snapshot, slot: Slot, old: Task) -> bool:
     """Return whether an evicted task listens, and a successor has started but never did.
 
-    The move has then failed, and even a drain keeps the old task.
+    The move has then failed, and even a drain keeps the old task, unless it is forced. Successors
+    from before the latest change to the node count too, because the next one may not have started.
     """
-    return old.status.listening is Listening.YES and any(
-        task.status.listening is Listening.AWAITED for task in _move_successors(snapshot, slot, old)
-    )
+    node = snapshot.nodes.get(old.node_id) if old.node_id else None
+    if old.status.listening is not Listening.YES or (node is not None and node.ignores_budget):
+        return False
+    return any(task.status.listening is Listening.AWAITED for task in _successors(slot, old))
 
 
 def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:

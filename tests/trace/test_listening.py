@@ -1,0 +1,53 @@
+"""Traces of drains in which the successors of a task without a check never listen."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.control import OverrideScope
+from skep.domain.rows.listening import Listening
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import ExposedPort, RestartPolicy
+from skep.explain.drains import drain_text
+from tests.trace.support.members import override, set_status
+from tests.trace.support.stage import Stage, spec
+from tests.trace.test_budgets import start
+
+
+def fail_first_successor(delay_s: int) -> tuple[Stage, Task]:
+    """Drain a listening task's node until a successor has failed. The next one has not started."""
+    restart = RestartPolicy(delay_ns=delay_s * SECOND_NS)
+    stage = start(spec(exposed=(ExposedPort(target=80),), restart=restart), nodes=2)
+    old = stage.task("web.1")
+    set_status(stage, old, listening=Listening.YES)
+    stage.set_availability(old.node_id or "", Availability.DRAIN)
+    stage.settle()
+    new = stage.task("web.1")
+    set_status(stage, new, state=TaskState.STARTING, listening=Listening.AWAITED)
+    stage.advance(301)
+    set_status(stage, new, state=TaskState.FAILED)
+    stage.advance(1)
+    return stage, old
+
+
+def test_change_to_the_node_does_not_end_the_wait() -> None:
+    stage, old = fail_first_successor(3600)
+    stage.label(old.node_id or "", rack="1")
+    stage.advance(301)
+    assert stage.tasks()[0].id == old.id
+    assert stage.tasks()[0].is_wanted
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+def test_force_ends_the_wait_as_advised(is_started: bool) -> None:
+    stage, old = fail_first_successor(0)
+    node, tasks = stage.node(old.node_id or ""), [t for t in stage.tasks() if not t.is_terminal]
+    assert drain_text(node, tasks, tasks[:1], {}).endswith(f"drain --force {node.name}")
+    if is_started:
+        set_status(stage, tasks[-1], state=TaskState.STARTING, listening=Listening.AWAITED)
+    override(stage, OverrideScope.NODE, node.name)
+    stage.advance(301)
+    assert not any(task.is_wanted for task in stage.tasks() if task.id == old.id)
