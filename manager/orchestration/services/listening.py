@@ -10,7 +10,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.listening import find_awaited_ports
 from skep.domain.rows.listening import Listening, ListenPolicy, ListenRecord
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import Protocol, ServiceSpec
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -23,6 +23,8 @@ WAIT_NS = 30 * SECOND_NS
 LIKELY_WAIT_NS = 60 * SECOND_NS
 # Each further slot would cost a write of the revision.
 WAIVED_SLOTS_LIMIT = 8
+# The time to listen doubles with each restart, so that a server with a long setup can come back.
+DOUBLINGS_LIMIT = 4
 
 
 def find_ports(view: View, task: Task) -> tuple[int, ...] | None:
@@ -49,7 +51,8 @@ def find_policy(view: View, task: Task) -> ListenPolicy | None:
     deadline_ns = spec.update.healthy_deadline_ns
     if record is not None and record.has_listener and not any(map(_is_mixed, (record, before))):
         # A database may be recovering or migrating its files. Its update still fails in time.
-        limit_ns = None if has_writable_storage(spec, (task,)) else deadline_ns
+        is_unlimited = has_writable_storage(spec, (task,))
+        limit_ns = None if is_unlimited else deadline_ns << min(task.attempt, DOUBLINGS_LIMIT)
         return ListenPolicy(ports=ports, wait_ns=limit_ns, is_required=True)
     is_likely = before.has_listener or (revision.listeners or before).has_listener
     wait_ns = LIKELY_WAIT_NS if is_likely else WAIT_NS
@@ -74,7 +77,8 @@ def _find_previous(view: View, task: Task) -> Revision | None:
 def _inherits_record(spec: ServiceSpec, previous: ServiceSpec, record: ListenRecord) -> bool:
     """Return whether a revision is expected to treat its ports as the previous one did."""
     if not record.has_listener:
-        return same_tasks(previous, spec)  # A restart is not a release.
+        # A restart is not a release. And a wait for an unused TCP port would interrupt UDP clients.
+        return same_tasks(previous, spec) or any(p.protocol is Protocol.UDP for p in spec.ports)
     new, old = spec.task.run, previous.task.run
     return (new.command, new.args) == (old.command, old.args)
 

@@ -32,6 +32,7 @@ BARE = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))))
 WEB = replace(BARE, exposed=(ExposedPort(target=80),))
 YES, WAIVED = Listening.YES, Listening.WAIVED
 REQUIRED = (300, True)
+SYSLOG = replace(WEB, ports=(Port(target=514, published=514, protocol=Protocol.UDP),))
 
 
 def with_run(spec: ServiceSpec = WEB, **run: Any) -> ServiceSpec:
@@ -69,8 +70,8 @@ class History:
         service = self.get_service()
         self.store.transact(lambda tx: revisions.change(tx, service, spec))
 
-    def find_wait(self) -> tuple[int | None, bool]:
-        task = self.build_task()
+    def find_wait(self, attempt: int = 0) -> tuple[int | None, bool]:
+        task = replace(self.build_task(), attempt=attempt)
         policy = self.store.transact(lambda tx: find_policy(tx, task))
         assert policy is not None
         return policy.wait_ns and policy.wait_ns // SECOND_NS, policy.is_required
@@ -112,6 +113,8 @@ def test_declared_ports(spec: ServiceSpec, ports: tuple[int, ...] | None) -> Non
         ((WAIVED,), WEB, (0, False)),
         ((WAIVED,), replace(WEB, task=replace(WEB.task, force_update=1)), (0, False)),
         ((WAIVED,), with_run(image="new"), (30, False)),
+        ((WAIVED,), with_run(SYSLOG, image="new"), (0, False)),
+        ((YES,), with_run(SYSLOG, image="new"), REQUIRED),
     ],
 )
 def test_wait_depends_on_earlier_tasks(
@@ -133,3 +136,9 @@ def test_release_is_compared_with_the_last_one_that_completed() -> None:
     history.change(with_run(image="broken"))
     history.change(with_run(image="still-broken"))
     assert history.find_wait() == REQUIRED
+
+
+def test_each_restart_gets_more_time_to_listen() -> None:
+    history = History(YES)
+    waits = [history.find_wait(attempt) for attempt in (1, 2, 1000)]
+    assert waits == [(600, True), (1200, True), (4800, True)]
