@@ -102,7 +102,9 @@ def test_lasting_outage_degrades_and_then_replaces_stateless_tasks(site: Site) -
         eventually(lambda: "Engine unavailable" in site.read("node", "ls"), WITHIN_S, "node ls")
         eventually(lambda: "Degraded" in site.read("service", "ls"), WITHIN_S, "service ls")
         assert "(health unknown)" in site.read("service", "ps", "shop_web")
-        assert site.cluster.run("stack", "wait", "shop", "--timeout", "1s").returncode != 0
+        # A shorter wait also fails for a converged stack, which must first stay stable.
+        waited = site.cluster.run("stack", "wait", "shop", "--timeout", "8s", within_s=WITHIN_S)
+        assert waited.returncode != 0
         eventually(lambda: site.backends() == healthy, WITHIN_S, "healthy tasks are preferred")
         eventually(lambda: len(site.backends() - set(before)) == 1, WITHIN_S, "the replacement")
         assert "its data is on that node" in site.read("service", "ls")
