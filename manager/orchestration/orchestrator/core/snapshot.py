@@ -114,7 +114,13 @@ class Snapshot:
     """The tasks that are about to replace others. They are not included in `tasks`."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
-        """Return whether a plan that was computed from an earlier snapshot is still valid."""
+        """Return whether a plan that was computed from an earlier snapshot is still valid.
+
+        The store's time steps back slightly with each commit while the leader's clock is behind.
+        A period that had ended in the earlier snapshot may then still be running.
+        """
+        if self.now_ns < earlier.now_ns:
+            return False
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
         is_same = is_same and self.provisional == earlier.provisional

@@ -154,3 +154,11 @@ def test_plan_is_not_reused_if_it_depends_on_other_services() -> None:
     assert after.can_reuse_plan(before)
     before.has_capacity(NodeId("n1"), before.tasks[0])
     assert not after.can_reuse_plan(before)
+
+
+def test_plan_is_not_reused_at_an_earlier_time() -> None:
+    tables, web = Tables(), service()
+    tables.put(web)
+    planned = read_snapshot(tables, web, 2)
+    assert read_snapshot(tables, web, 2).can_reuse_plan(planned)
+    assert not read_snapshot(tables, web, 1).can_reuse_plan(planned)
