@@ -323,16 +323,28 @@ class Operator:
             await self._replace_bad_release(caller, view)
         elif status is not None and status.state in PAUSED:
             await self._update(caller, spec)
-        elif status is not None and status.failed_slots and self._may_retry(view):
+        elif status is not None and await self._has_abandoned_slot(caller, view):
             await self._update(caller, with_release(spec, f"retry{status.revision}"))
         else:
             return view.is_converged
         return False
 
-    def _may_retry(self, view: ServiceView) -> bool:
-        """Return whether to deploy again, as a failed slot gives up its new task in an eviction."""
-        has_evictions = self._world.trace.faults["engine_forgot"] > 0
-        return has_evictions and not view.is_converged and self._rng.random() < 0.05
+    async def _has_abandoned_slot(self, caller: Caller, view: ServiceView) -> bool:
+        """Return whether a slot in which the update failed has settled on the previous release.
+
+        If its old task is evicted, a failed slot gives up the new one, so that it keeps serving.
+        """
+        service = view.service
+        if view.is_converged or service.update is None or not service.update.failed_slots:
+            return False
+        listed = await self._call_until_definite(
+            caller, "ListTasks", ListTasksRequest(service=service.name), ListTasksResponse
+        )
+        wanted = [task for task in listed.tasks if task.is_wanted]
+        updated = {task.slot for task in wanted if task.revision == service.task_revision}
+        finished_at_ns = service.update.finished_at_ns or 0
+        moved = {task.slot for task in wanted if task.created_at_ns >= finished_at_ns}
+        return not (moved - updated).isdisjoint(service.update.failed_slots)
 
     async def _replace_bad_release(self, caller: Caller, view: ServiceView) -> None:
         """Replace a bad release with a known good release or a new one."""
