@@ -47,7 +47,7 @@ def find_policy(view: View, task: Task) -> ListenPolicy | None:
     if record is None and previous is not None and before.ports == ports:
         record = before if _inherits_record(spec, previous.spec, before) else None
     if record is not None and record.waived_slots and not record.has_listener:
-        return ListenPolicy(ports=ports)
+        return ListenPolicy(ports=ports, wait_ns=0)
     deadline_ns = spec.update.healthy_deadline_ns
     if record is not None and record.has_listener and not any(map(_is_mixed, (record, before))):
         # A database may be recovering or migrating its files. Its update still fails in time.

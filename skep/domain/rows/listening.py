@@ -26,7 +26,7 @@ class ListenPolicy(Struct, frozen=True, kw_only=True):
 
     ports: tuple[int, ...] = ()
     """The task is ready when it listens on any of these TCP ports. If empty, every port counts."""
-    wait_ns: int | None = 0
+    wait_ns: int | None = None
     """How long after its start the task is awaited, or None for no limit."""
     is_required: bool = False
     """Whether the task fails at the end of the wait. Otherwise, it becomes ready."""

@@ -97,7 +97,7 @@ def test_task_without_a_limit_stays_unready() -> None:
 
 
 def test_task_of_a_release_that_does_not_listen_is_not_awaited() -> None:
-    assert Server(ListenPolicy(ports=(80,))).summarize() == (Listening.WAIVED, True)
+    assert Server(ListenPolicy(ports=(80,), wait_ns=0)).summarize() == (Listening.WAIVED, True)
 
 
 def test_task_that_stops_listening_is_unready_until_it_listens_again() -> None:
