@@ -167,7 +167,7 @@ def test_scaling_down_and_removal_skip_the_check() -> None:
     assert not stage.tasks("db")
 
 
-def test_automatic_rollback_waits_for_half_of_its_deadline() -> None:
+def test_automatic_rollback_waits_until_it_is_overridden() -> None:
     policy = UpdatePolicy(monitor_ns=60 * SECOND_NS, failure_action=FailureAction.ROLLBACK)
     stage = start(checked())
     stage.update(checked("2", update=policy))
@@ -178,7 +178,10 @@ def test_automatic_rollback_waits_for_half_of_its_deadline() -> None:
     stage.report(serving(stage)["db.2"], TaskState.FAILED, "exit 1")
     run_for(stage, 10)
     assert (revisions(stage), state(stage)) == ([2, 1, 1], UpdateState.ROLLBACK_STARTED)
-    stage.advance(150)
+    stage.advance(3600)
+    run_for(stage, 10)
+    assert (revisions(stage), state(stage)) == ([2, 1, 1], UpdateState.ROLLBACK_STARTED)
+    assert override(stage, OverrideScope.SERVICE, "db")
     run_for(stage, 10)
     assert (revisions(stage), state(stage)) == ([1, 1, 1], UpdateState.ROLLBACK_COMPLETED)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.states import TaskState
 from skep.manager.orchestration.orchestrator import actor
 from skep.manager.orchestration.orchestrator.core import (
@@ -19,11 +19,21 @@ from skep.manager.orchestration.orchestrator.core import (
     snapshot,
     stop_checks,
 )
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.budgets import SCRIPTED
 
 EXCEEDED = ("exceeds the disruption budget",)
 UNSAFE = ("it is not safe to stop",)
+
+
+def _skip_check_in_rollback(patch: pytest.MonkeyPatch) -> None:
+    find = stop_checks.find_check
+
+    def find_check(snapshot: Snapshot, task: Task) -> Revision | None:
+        return None if availability._is_automatic_rollback(snapshot) else find(snapshot, task)
+
+    patch.setattr(stop_checks, "find_check", find_check)
 
 
 def _returning(owner: object, name: str, result: Any) -> Callable[[pytest.MonkeyPatch], None]:
@@ -100,11 +110,8 @@ BUDGETS = {
     "the result of a safe-to-stop check expires": Ablation(
         _returning(stop_checks, "is_expired", False), SCRIPTED["late result"], range(4), UNSAFE
     ),
-    "an automatic rollback does not wait forever for a check": Ablation(
-        _returning(availability, "has_rollback_waited", False),
-        SCRIPTED["unsafe rollback"],
-        range(2),
-        ("all updates finish",),
+    "an automatic rollback waits for the safe-to-stop check": Ablation(
+        _skip_check_in_rollback, SCRIPTED["unsafe rollback"], range(2), UNSAFE
     ),
     "an update replaces the leader last": Ablation(
         _returning(rollout, "deferred_leader_slot", None),

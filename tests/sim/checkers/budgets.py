@@ -62,6 +62,7 @@ class MemberModel:
         on_safe: Called whenever a member's safe-to-stop check passes.
         bad_revision: A revision whose second member never joins. From then on, no stop is safe
             until all members of that revision are gone.
+        is_overridden: Whether the operator has allowed unsafe stops.
     """
 
     def __init__(self, cluster: SimCluster, slots: int, max_unavailable: int) -> None:
@@ -73,7 +74,7 @@ class MemberModel:
         self.lost: set[str] = set()
         self.was_lost_before_request = False
         self.deposed = 0
-        self.needs_all = self.has_stop_check = False
+        self.needs_all = self.has_stop_check = self.is_overridden = False
         self.on_safe: Callable[[Member], None] = lambda _: None
         self.bad_revision = 0
         self._safe_at = -math.inf
@@ -214,7 +215,7 @@ class MemberModel:
         is_disruption = self._is_available(member) and self._is_confirmed(member)
         member.is_condemned = True
         self.deposed += member is self.leader
-        if self.has_stop_check and is_disruption and member.task.revision != self.bad_revision:
+        if self.has_stop_check and is_disruption and not self.is_overridden:
             if self._world.now() - self._safe_at > SAFE_FOR_S:
                 self._world.problem(f"violation: it is not safe to stop {member.task.name}")
             self._safe_at = -math.inf

@@ -314,7 +314,15 @@ class _Operator:
         if operation is Operation.INCOMPATIBLE_UPDATE:
             self._model.bad_revision = self._release + 1
         await self.deploy()
-        if operation is Operation.FORCED_UPDATE:
+        if operation is Operation.INCOMPATIBLE_UPDATE:
+            await self._world.eventually(
+                "the rollback starts",
+                lambda: UpdateState.ROLLBACK_STARTED in self._states(),
+                within_s=SETTLED_WITHIN_S,
+            )
+            await asyncio.sleep(HEALTHY_DEADLINE_NS / SECOND_NS)
+            self._model.is_overridden = True
+        if operation is not Operation.UPDATE:
             await self._client.budgets.override(OverrideScope.STACK, "shop")
 
     async def _drain(self, names: Sequence[str]) -> None:

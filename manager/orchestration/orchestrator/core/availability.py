@@ -111,8 +111,8 @@ def _is_automatic_rollback(snapshot: Snapshot) -> bool:
 def has_rollback_waited(snapshot: Snapshot, since_ns: int) -> bool:
     """Return whether an automatic rollback has waited long enough for a running member.
 
-    The failed revision may be what keeps members unready or makes their check fail, and nobody is
-    there to override it. The wait ends early enough for restored tasks to meet their deadline.
+    The failed revision may be what keeps members unready, and nobody is there to override it. The
+    wait ends early enough for restored tasks to meet their deadline.
     """
     update = snapshot.service.update
     if update is None or not _is_automatic_rollback(snapshot):

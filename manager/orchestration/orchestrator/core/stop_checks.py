@@ -49,10 +49,7 @@ class StopGate:
         waiting_at_ns = now_ns if request is None else request.waiting_at_ns
         is_current = request is not None and self._is_current(task, request, revision)
         is_safe = is_current and (result := task.stop_check_result) is not None and result.is_safe
-        # A rollback does not excuse the drain or restart of a task that it leaves alone.
-        is_outdated = task.revision != self._snapshot.service.task_revision
-        has_waited = is_outdated and availability.has_rollback_waited(self._snapshot, waiting_at_ns)
-        if is_safe or has_waited:
+        if is_safe:
             self.record_stop()
             return True
         if request is None or not is_current:
