@@ -61,7 +61,7 @@ KINDS: dict[str, tuple[str, dict[str, Any]]] = {
     "alias": ("api", {"networks": (NetworkUse(network="net", aliases=("api",)),)}),
 }
 HOST_NETWORK: dict[str, Any] = {"container": ContainerSpec(network_mode="host"), "networks": ()}
-GLOBAL = {"mode": ServiceMode.GLOBAL}
+GLOBAL: dict[str, Any] = {"mode": ServiceMode.GLOBAL}
 every_kind = pytest.mark.parametrize(("entry", "fields"), KINDS.values(), ids=KINDS.keys())
 
 
