@@ -14,10 +14,10 @@ from tests.sim.ablations.ablation import Ablation
 
 
 def _ignore_readiness(patch: pytest.MonkeyPatch) -> None:
-    def is_available(status: TaskStatus) -> bool:
+    def may_be_available(status: TaskStatus) -> bool:
         return status.state is TaskState.RUNNING and status.is_healthy
 
-    patch.setattr(TaskStatus, "is_available", property(is_available))
+    patch.setattr(TaskStatus, "may_be_available", property(may_be_available))
 
 
 def _discard_unready_tasks(patch: pytest.MonkeyPatch) -> None:
