@@ -60,13 +60,22 @@ async def unavailable_engine(world: World) -> None:
 
 
 async def forgetful_engine(world: World) -> None:
-    """The daemon forgets a running database, which must then be replaced without an overlap."""
+    """The daemon forgets a running database, which must then be replaced without an overlap.
+
+    It also forgets the task of a global service, which is not replaced and must keep its state.
+    """
     with errors_are_problems(world):
         databases, old = await _create_database(world)
-        databases.home.host.daemon.forget()
+        host = databases.home.host
+        spec = ServiceSpec(name="everywhere", mode=ServiceMode.GLOBAL, task=RUN)
+        await databases.client.services.create(spec)
+        await world.eventually("both tasks run", lambda: len(host.running()) == 2, within_s=30.0)
         await asyncio.sleep(REPORTED_S)
-        if _read_task(databases.cluster, old).is_terminal and old in databases.home.host.running():
+        host.daemon.forget()
+        await asyncio.sleep(REPORTED_S)
+        if any(_read_task(databases.cluster, task_id).is_terminal for task_id in host.running()):
             world.problem(f"violation: {ALIVE_BUT_FINISHED}")
+        await databases.client.services.remove(spec.name)
         await asyncio.sleep(STOPPED_S)
         await _expect_replacement(databases, old)
 
