@@ -6,7 +6,6 @@ from skep.worker.copies import jobs
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.storage.core import copies
 from tests.sim.ablations.ablation import Ablation
-from tests.sim.checkers.data import EMPTY_STORAGE
 from tests.sim.scenarios.copy_checks import NOT_RECORDED, STARTED_WITHOUT_DATA, WRONG_COPY
 
 
@@ -19,7 +18,7 @@ COPY_CHECKS = {
         lambda patch: patch.setattr(CopyTracker, "before_start", _skip),
         "last-moment",
         range(3),
-        (EMPTY_STORAGE,),
+        (STARTED_WITHOUT_DATA,),
     ),
     "a task starts only after the leader has recorded its copies": Ablation(
         lambda patch: patch.setattr(CopyTracker, "_find_unrecorded", lambda *_: ""),
