@@ -27,6 +27,7 @@ from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import losses
 from skep.manager.workloads.stacks.core.handover import storage as renames
+from skep.worker.copies.strays import StrayTasks
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation
@@ -62,6 +63,16 @@ def _overlap_unless_fenced(patch: pytest.MonkeyPatch) -> None:
 
 def _limit_waiting(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Snapshot, "must_await_exit", Snapshot.is_exclusive)
+
+
+def _ignore_removed_writers(patch: pytest.MonkeyPatch) -> None:
+    """Disable both checks that cover a removed container: the agent's state and the kernel's."""
+
+    async def find_nothing(*_: object) -> str:
+        return ""
+
+    patch.setattr(start_blockers, "_removed_writer", lambda *_: "")
+    patch.setattr(StrayTasks, "find_before_start", find_nothing)
 
 
 def _skip_default_fencing(patch: pytest.MonkeyPatch) -> None:
@@ -160,9 +171,7 @@ DATA = {
         "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)
     ),
     "a worker waits for a removed writer": _during_replacement(
-        "creation after a removal on a lost node",
-        SECOND_WRITER,
-        _stub(start_blockers, "_removed_writer", ""),
+        "creation after a removal on a lost node", SECOND_WRITER, _ignore_removed_writers
     ),
     "anonymous volumes are retained": _during_replacement(
         "update", EMPTY_STORAGE, _discard_anonymous_volumes
