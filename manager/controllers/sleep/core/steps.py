@@ -17,11 +17,13 @@ from collections.abc import Sequence
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.messages.sleep import ServiceActivity
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.sleep import SleepStatus, SleepStep, WakeFailure
 from skep.domain.rows.stacks import Stack
 from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.autoscale import AutoscaleSpec
+from skep.domain.storage import storage_of
 from skep.manager.controllers.sleep.core.reports import Reports
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -67,6 +69,7 @@ def advance(
     tasks = [task for task in tx.tasks_of_service(service.id, include_extra=True) if task.is_wanted]
     blocker = _find_incapable_node(service, reports) or _find_missing_data(tasks, reports, activity)
     blocker = blocker or next(filter(None, (why_must_keep(tx, task) for task in tasks)), "")
+    blocker = blocker or _find_outage(tx, service, tasks)
     status = replace(
         status,
         wake_blocker="",
@@ -150,6 +153,15 @@ def _find_wake_reason(view: View, service: Service, reports: Reports) -> str:
 def _find_incapable_node(service: Service, reports: Reports) -> str:
     failed = [node for node, entry in reports.activity.get(service.id, ()) if entry.cannot_hold]
     return f"node {min(failed)} has failed to prepare for holding connections" if failed else ""
+
+
+def _find_outage(view: View, service: Service, tasks: Sequence[Task]) -> str:
+    """Return why a task could not start again where its data is, or ""."""
+    if not storage_of(service.spec) and not any(task.volumes for task in tasks):
+        return ""
+    nodes = filter(None, (view.get(Node, task.node_id or "") for task in tasks))
+    names = [node.name for node in nodes if not node.is_working(service.spec.task.engine)]
+    return f"the engine of node {min(names)}, which has its data, is unavailable" if names else ""
 
 
 def _find_missing_data(tasks: Sequence[Task], reports: Reports, activity: _Activity) -> str:

@@ -13,7 +13,7 @@ from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity, TaskActivity
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.holds import ServiceHold
-from skep.domain.rows.nodes import NodeState
+from skep.domain.rows.nodes import NodeOutage, NodeState
 from skep.domain.rows.objects import Service
 from skep.domain.rows.sleep import SleepStatus, SleepStep
 from skep.domain.rows.states import TaskState
@@ -81,6 +81,15 @@ def test_only_the_current_confirmation_counts() -> None:
 def test_activity_or_missing_data_cancels_an_attempt(reports: Reports) -> None:
     service = advance(CONFIRMING, reports)
     assert (service.spec.replicas, service.sleep) == (1, SleepStatus(attempt=7))
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_a_service_with_data_stays_awake_during_an_engine_outage(has_data: bool) -> None:
+    node = replace(build.node("n1"), outages=(NodeOutage(component=SPEC.task.engine),))
+    task = replace(TASK, volumes=(("/data", "data"),) if has_data else ())
+    tx = begin(CONFIRMING, task, node)
+    steps.advance(tx, CONFIRMING, report(), 1.0)
+    assert [service.is_sleeping for service in tx.all(Service)] == [not has_data]
 
 
 def test_a_queue_must_be_idle_too() -> None:
