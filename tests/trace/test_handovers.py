@@ -32,6 +32,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.errors import CallError
 from skep.explain.handovers import describe_handover
 from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
@@ -466,6 +467,91 @@ def test_a_rollback_restores_what_a_superseded_deploy_has_stopped(stage: Stage) 
     stage.advance(400)
     finish(stage, UpdateState.ROLLBACK_COMPLETED, 10)
     assert client.seen["80/tcp"][-1] == "web"
+
+
+@pytest.mark.parametrize("version", [1, 2, UNPULLABLE])
+def test_a_rollback_keeps_the_service_that_a_reverted_rename_has_recreated(
+    stage: Stage, version: int
+) -> None:
+    policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), update=policy))
+    deploy(stage, app("site", CRASHING, ports=(HTTP,), update=policy))
+    run(stage, 6)
+    assert not exists(stage, "web")
+    deploy(stage, app("web", version, ports=(HTTP,), update=policy), app("other", UNPULLABLE))
+    run(stage, 8)
+    before = running(stage, "web")
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 10)
+    assert [version_of(stage, task) for task in running(stage, "web")] == [1]
+    assert (client.seen["80/tcp"][-1], exists(stage, "site")) == ("web", False)
+    assert (running(stage, "web") == before) is (version == 1)
+
+
+NEEDS_DB = (after("site", "db", Condition.HEALTHY),)
+
+
+def split(stage: Stage, version: int, *others: ServiceSpec, order: Any = NEEDS_DB) -> None:
+    services = app("db", mounts=(DATA,)), app("site", version, ports=(HTTP,))
+    deploy(stage, *services, *others, dependencies=order)
+
+
+@pytest.mark.parametrize("others", [(), (app("web", 2),)], ids=["pruned", "remains"])
+def test_a_split_proves_a_successor_that_waits_for_a_dependency(
+    stage: Stage, others: tuple[ServiceSpec, ...]
+) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
+    before = running(stage, "web")
+    split(stage, UNPULLABLE, *others)
+    run(stage, 10)
+    stage.advance(400)
+    run(stage, 6)
+    assert (client.seen["80/tcp"], running(stage, "web")) == (["web"], before)
+    assert (update(stage).state, update(stage).failed) == (UpdateState.ROLLBACK_COMPLETED, "site")
+
+
+@pytest.mark.parametrize("others", [(), (app("web", 2),)], ids=["pruned", "remains"])
+def test_a_successor_that_is_proven_early_starts_after_its_dependency(
+    stage: Stage, others: tuple[ServiceSpec, ...]
+) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
+    split(stage, UNPULLABLE, *others)
+    run(stage, 4)
+    split(stage, 1, *others)
+    run(stage, 6, stalled=("web",))
+    run(stage, 6, stalled=("db",))
+    assert stage.task("db.1").desired_state is DesiredState.RUNNING
+    assert stage.task("site.1").desired_state is DesiredState.READY
+    finish(stage)
+    assert client.seen["80/tcp"][-1] == "site"
+
+
+def test_a_partial_rollback_keeps_the_successor_that_has_the_port(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
+    split(stage, 1, app("other", UNPULLABLE))
+    run(stage, 10)
+    stage.advance(400)
+    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
+    assert (client.seen["80/tcp"][-1], exists(stage, "other")) == ("site", False)
+
+
+def test_a_split_is_paused_if_a_rollback_would_leave_nobody_with_the_port(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
+    split(stage, CRASHING, app("web", 2))
+    run(stage, 16)
+    stage.advance(400)
+    run(stage, 6)
+    assert (update(stage).state, client.seen["80/tcp"][-1]) == (UpdateState.PAUSED, "web")
+
+
+def test_a_split_is_rejected_if_an_existing_successor_cannot_be_proven(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)), app("site"))
+    with pytest.raises(CallError, match="deploy once without the depends_on of 'site'"):
+        split(stage, 2)
+    for order in ((), NEEDS_DB):
+        split(stage, 2, order=order)
+        finish(stage)
+    assert client.seen["80/tcp"][-1] == "site"
 
 
 def test_a_rollback_knows_of_a_superseded_rename_with_storage(stage: Stage) -> None:

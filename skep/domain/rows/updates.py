@@ -176,7 +176,10 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     author: str = ""
     """The user on whose behalf the remaining steps run, such as "deployer anna"."""
     restorable: tuple[str, ...] = ()
-    """The `removed` services that a rollback can recreate from a previously running spec."""
+    """The services that a rollback can recreate from a previously running spec.
+
+    They are `removed`, or the update recreates them after a superseded one has removed them.
+    """
     awaiting_promotion: tuple[str, ...] = ()
     """If the update cannot continue until a user promotes services, their names."""
     is_restart: bool = False

@@ -18,6 +18,7 @@ from skep.domain.releases import (
     with_preserved_fields,
     with_releases_of,
 )
+from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -64,6 +65,7 @@ from skep.manager.workloads.stacks.core import (
     stack_updates,
 )
 from skep.manager.workloads.stacks.core.abandoned import list_abandoned_data
+from skep.manager.workloads.stacks.core.handover.early import reject_unprovable
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.handover.storage import reject_circular_handovers
 from skep.manager.workloads.stacks.core.host_paths import HostPathChecker
@@ -122,9 +124,7 @@ def deploy_stack(
     written = {at: s for at, s in specs.items() if s.name in selected or not request.partial}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
-    if not request.rollback:
-        reject_circular_handovers(tx, request.spec)
-    handovers = plan_deploy(tx, old, request.spec, removed)
+    handovers = _plan_handovers(tx, old, request, removed)
     is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
     stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
     is_changed = stack is not old
@@ -163,6 +163,17 @@ def deploy_stack(
         mounts=mounts,
         handovers=handovers,
     )
+
+
+def _plan_handovers(
+    tx: Transaction, old: Stack | None, request: DeployStackRequest, removed: tuple[str, ...]
+) -> tuple[PlannedHandover, ...]:
+    if not request.rollback:
+        reject_circular_handovers(tx, request.spec)
+    handovers = plan_deploy(tx, old, request.spec, removed)
+    if not request.rollback:
+        reject_unprovable(tx, old, request.spec)
+    return handovers
 
 
 def _start_update(

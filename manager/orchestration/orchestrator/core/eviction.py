@@ -42,7 +42,7 @@ def build_successor(
     is_same_revision = revision == slot.current.revision
     steady_ns = steady_after_ns(snapshot, slot.chain) if is_same_revision else 0
     is_stopped_alive = stopped is not None and snapshot.is_alive(stopped)
-    is_waiting = start_at_ns is not None or is_stopped_alive or bool(snapshot.blockers(new))
+    is_waiting = start_at_ns is not None or is_stopped_alive or snapshot.is_blocked(new)
     is_waiting = is_waiting or is_held_back(snapshot, slot)
     return replace(
         new,

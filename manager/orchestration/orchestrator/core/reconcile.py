@@ -230,7 +230,8 @@ def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> No
     """Create the first task of each missing slot."""
     for number, node_id in itertools.islice(desired.missing.items(), CREATED_LIMIT):
         new = snapshot.new_task(number, revision_for_new_slots(snapshot), node_id)
-        if any(map(snapshot.must_await_exit, snapshot.blockers(new))):
+        is_early = snapshot.service.awaits_dependencies
+        if is_early or any(map(snapshot.must_await_exit, snapshot.blockers(new))):
             new = replace(new, desired_state=DesiredState.READY)
         plan.decide().create(new, "slot is empty")
 
@@ -269,7 +270,8 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
     if reason is not None:
         return move_slot(snapshot, slot, reason, plan, moving)
     if current.desired_state is DesiredState.READY and not is_held_back(snapshot, slot):
-        start_when_due(snapshot, current, snapshot.blockers(current), plan)
+        if not snapshot.service.awaits_dependencies:
+            start_when_due(snapshot, current, snapshot.blockers(current), plan)
     elif current.steady_after_ns and is_running(current):
         mark_steady_when_due(current, snapshot.now_ns, plan)
     return 0

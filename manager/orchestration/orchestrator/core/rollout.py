@@ -415,7 +415,7 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
     is_stop_first = effective_order(snapshot, policy) is UpdateOrder.STOP_FIRST
     is_waiting = (
         (is_stop_first and serving is not None)
-        or bool(snapshot.blockers(new))
+        or snapshot.is_blocked(new)
         or any(snapshot.is_stopping(decision.updated.get(task.id, task)) for task in slot.tasks)
     )
     new = replace(

@@ -228,6 +228,10 @@ class Snapshot:
         ]
         return [*service_blockers, *self.previous_writers()]
 
+    def is_blocked(self, new: Task) -> bool:
+        """Return whether a new task may only be prepared for now."""
+        return self.service.awaits_dependencies or bool(self.blockers(new))
+
     @functools.cached_property
     def _removed_writers(self) -> Sequence[Task]:
         """Tasks in removed slots whose data may be taken over by another slot."""

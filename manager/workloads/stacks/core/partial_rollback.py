@@ -13,6 +13,7 @@ from graphlib import CycleError, TopologicalSorter
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
+from skep.domain.exposure import get_declared, subtract
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Network, Revision, Service, Volume, revision_id
@@ -69,9 +70,12 @@ def plan_rollback(
     _retain_conflicting(view, update, previous, retained, reasons)
     superseded = [
         name
-        for name in update.removed
-        if name in previous and _is_superseded(view, previous[name], previous, retained)
+        for name in dict.fromkeys((*update.removed, *update.restorable))
+        if name in previous and name not in retained
+        if _is_superseded(view, previous[name], previous, retained)
     ]
+    for name in superseded:
+        _retain_successors(view, update, previous[name], retained, reasons)
     # The pre-start jobs of a service are derived from its spec, so they are rolled back or retained
     # with it.
     for name in (*reasons, *superseded):
@@ -228,6 +232,24 @@ def _retain_conflicting(
                 retained[change.name] = current
                 reasons[change.name] = f"{owner.name} has taken over its {resource}"
                 unchecked.append(change.name)
+
+
+def _retain_successors(
+    view: View,
+    update: StackUpdate,
+    old: ServiceSpec,
+    retained: dict[str, Revision],
+    reasons: dict[str, str],
+) -> None:
+    """Also retain the services that have the traffic of a service that cannot be restored."""
+    lost = get_declared(old)
+    for change in update.services:
+        row = _current_revision(view, change.name)
+        if row is None or change.name in (old.name, *retained):
+            continue
+        if subtract(lost, get_declared(row.spec)) != lost:
+            retained[change.name] = row
+            reasons[change.name] = f"it has taken over the traffic of {old.name}"
 
 
 def _is_superseded(

@@ -23,6 +23,7 @@ from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import add_revision, record_failure
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.handover import early
 from skep.manager.workloads.stacks.core.handover import plan as handover_plan
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
@@ -64,9 +65,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
     plan = partial_rollback.plan_rollback(tx, stack, update, base)
     partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
     # The restored spec could not say that another service keeps serving for a retained one.
-    is_blocked = any(
-        is_awaited(tx, row) for kept in plan.retained if (row := tx.named(Service, kept))
-    )
+    is_blocked = any(_is_handing_over(tx, kept) for kept in plan.retained)
     for superseded in () if is_blocked else plan.superseded:
         if (service := tx.named(Service, superseded)) is not None:
             retire(tx, service)
@@ -78,8 +77,10 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         return
     message = _describe_rollback(update)
     counts = _find_counts_to_restore(tx, stack, update)
+    update = _keep_recreated(tx, update, plan)
     created = {change.name for change in update.services if change.before is None}
-    serving = handover_plan.plan_rollback(tx, stack, plan.spec, created - plan.retained.keys())
+    dropped = created - plan.retained.keys() - set(update.restorable)
+    serving = handover_plan.plan_rollback(tx, stack, plan.spec, dropped)
     # Waiting services may have been changed by an earlier update that this one superseded.
     rolled_back = (
         _retain(tx, change, plan.retained[change.name], name, message)
@@ -96,7 +97,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
     services = {spec.name for spec in plan.spec.services if not spec.mode.is_job}
     changes += tuple(
         ServiceChange(name=gone, message="being restored")
-        for gone in update.removed
+        for gone in dict.fromkeys((*update.removed, *update.restorable))
         if gone in services and ((row := tx.named(Service, gone)) is None or row.is_removing)
     )
     update = replace(
@@ -119,6 +120,32 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
     add_revision(
         tx, stack, note, partial, is_checked=base.is_checked, is_automatic=True, restored=base
     )
+
+
+def _is_handing_over(tx: Transaction, name: str) -> bool:
+    """Return whether a retained service has traffic to hand over to, or take from, another one."""
+    row = tx.named(Service, name)
+    if row is None:
+        return False
+    is_serving = row.handover is not None and not row.handover.retained.is_empty
+    return is_awaited(tx, row) or is_serving
+
+
+def _keep_recreated(
+    tx: Transaction, update: StackUpdate, plan: partial_rollback.RollbackPlan
+) -> StackUpdate:
+    """Count a service as unchanged if the update has recreated it with the spec to restore."""
+    specs = {spec.name: spec for spec in plan.spec.services}
+    changes = (
+        replace(change, before=row.revision)
+        if change.before is None
+        and change.name in update.restorable
+        and (row := tx.named(Service, change.name)) is not None
+        and row.spec == specs.get(change.name)
+        else change
+        for change in update.services
+    )
+    return replace(update, services=tuple(changes))
 
 
 def _find_counts_to_restore(tx: Transaction, stack: Stack, update: StackUpdate) -> dict[str, int]:
@@ -209,6 +236,8 @@ def continue_rollback(
     advance_handovers(tx, stack, checker)
     changes: list[ServiceChange] = []
     for change in update.services:
+        # A rollback does not wait for dependencies.
+        early.set_awaiting(tx, change.name, is_awaiting=False)
         service = tx.named(Service, change.name)
         if reason := checker.retained_failure(change):
             update = _with_retained_failure(tx, stack, update, change.name, reason)

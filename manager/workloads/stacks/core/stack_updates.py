@@ -28,6 +28,7 @@ from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.handover import early
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
     finish_handovers,
@@ -104,12 +105,14 @@ def _with_retired(view: View, stack: Stack, update: StackUpdate, old: StackUpdat
     declared = {spec.name for spec in stack.spec.services}
     rows = ((name, view.named(Service, name)) for name in old.removed if name not in declared)
     gone = [name for name, row in rows if row is None or row.is_removing]
-    writers = (spec for spec in old.removed_writers if spec.name in gone)
+    recreated = {change.name for change in update.services if change.before is None}
+    lost = {*gone, *recreated}
+    writers = (spec for spec in old.removed_writers if spec.name in lost)
     return replace(
         update,
         removed=(*update.removed, *gone),
         removed_writers=(*update.removed_writers, *writers),
-        restorable=(*update.restorable, *(name for name in old.restorable if name in gone)),
+        restorable=(*update.restorable, *(name for name in old.restorable if name in lost)),
     )
 
 
@@ -267,21 +270,25 @@ def _continue_update(
         fail_update(tx, stack, update, *failure)
         return None
     changes: list[ServiceChange] = []
-    released = 0
+    released, due = 0, early.find_due(tx, stack, checker)
     for change in update.services:
         if change.is_waiting and released < RELEASES_LIMIT:
             current = tx.named(Service, change.name)
             reason = checker.wait_reason(change, None if current is None else current.spec)
             change = replace(change, message=reason)
-            if not reason:
+            if not reason or change.name in due:
                 if problem := apply_change(tx, stack, checker.specs, change, new_id):
                     fail_update(tx, stack, update, change.name, problem)
                     return None
                 if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
                     revisions.ignore_budget(tx, row)
-                change = replace(change, is_waiting=False, since_ns=tx.now_ns)
+                early.set_awaiting(tx, change.name, is_awaiting=bool(reason))
+                since_ns = due[change.name] if reason else tx.now_ns
+                change = replace(change, is_waiting=False, since_ns=since_ns)
                 checker.invalidate(change.name)
                 released += 1
+        else:
+            change = early.start_if_due(tx, change, checker)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
     if all(map(checker.is_done, changes)):

@@ -284,9 +284,12 @@ def _with_delays(
     for name, handover in handovers.items():
         if not handover.delays_update:
             continue
-        stage = _APPLIED if any(new.is_stop_first for new in handover.successors) else _READY
-        needed = [(new.name, stage) for new in handover.successors]
-        if (name, _APPLIED) in _list_prerequisites(waits, needed):
+        if first := [(new.name, _APPLIED) for new in handover.successors if new.is_stop_first]:
+            # Once one of them has its turn, the other successors are proven early.
+            needed = [s for s in first if (name, _APPLIED) not in _list_prerequisites(waits, [s])]
+        else:
+            needed = [(new.name, _READY) for new in handover.successors]
+        if not needed or (name, _APPLIED) in _list_prerequisites(waits, needed):
             result[name] = replace(handover, delays_update=False)
         else:
             waits.setdefault((name, _APPLIED), []).extend(needed)

@@ -17,7 +17,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import has_capacity
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.handover import storage
+from skep.manager.workloads.stacks.core.handover import early, storage
 
 # Per service and network. Each rename adds the address that clients may have resolved before it.
 VIPS_LIMIT = 8
@@ -31,7 +31,7 @@ def advance_handovers(tx: Transaction, stack: Stack, checker: DependencyChecker)
         # An earlier step may have written to the row, because it is also a successor.
         old = tx.named(Service, name)
         assert old is not None, name
-        _advance(tx, old, checker, crowded)
+        _advance(tx, stack, old, checker, crowded)
         checker.invalidate(name)
     for task in (task for tasks in crowded.values() for task in tasks):
         # Its replacement is only prepared, and may therefore use the predecessor's resources.
@@ -84,7 +84,11 @@ def _list_predecessors(view: View, stack: Stack) -> list[Service]:
 
 
 def _advance(
-    tx: Transaction, old: Service, checker: DependencyChecker, crowded: dict[str, list[Task]]
+    tx: Transaction,
+    stack: Stack,
+    old: Service,
+    checker: DependencyChecker,
+    crowded: dict[str, list[Task]],
 ) -> None:
     handover = old.handover
     assert handover is not None, old.name
@@ -102,7 +106,7 @@ def _advance(
     is_stop_first = any(new.is_stop_first for new in successors)
     is_switched = _should_switch(tx, old, successors, checker)
     may_stop = is_crowded or (
-        _are_prepared(tx, old, successors, checker) if is_stop_first else is_switched
+        _are_prepared(tx, stack, old, successors, checker) if is_stop_first else is_switched
     )
     has_writer = is_stop_first or any(new.is_heir for new in successors)
     if handover.is_pruned and may_stop and (has_writer or is_crowded):
@@ -142,12 +146,16 @@ def _is_up(view: View, name: str, checker: DependencyChecker) -> bool:
 
 
 def _are_prepared(
-    view: View, old: Service, successors: Sequence[Successor], checker: DependencyChecker
+    view: View,
+    stack: Stack,
+    old: Service,
+    successors: Sequence[Successor],
+    checker: DependencyChecker,
 ) -> bool:
-    """Return whether the successors have proven all that they can while the predecessor runs.
-
-    Successors that wait for a dependency are left out, because it may need the predecessor's exit.
-    """
+    """Return whether the successors have proven all that they can while the predecessor runs."""
+    waiting = [checker.specs[new.name] for new in successors if checker.is_waiting(new.name)]
+    if not all(early.is_unprovable(view, stack, spec) for spec in waiting):
+        return False
     rows = (
         (new, view.named(Service, new.name))
         for new in successors
@@ -155,7 +163,7 @@ def _are_prepared(
     )
     present = [(new, row) for new, row in rows if row is not None]
     serving = len({task.slot for task in view.tasks_of_service(old.id) if is_serving(task)})
-    return any(new.is_stop_first for new, _ in present) and all(
+    return any(new.is_stop_first and checker.has_turn(new.name) for new, _ in present) and all(
         _is_prepared(view, row, serving, is_stop_first=new.is_stop_first) for new, row in present
     )
 

@@ -156,7 +156,7 @@ def reject_circular_handovers(view: View, stack: StackSpec) -> None:
         if current is None or not writable_storage_of(current.spec):
             continue
         for taker in (
-            specs[name] for name in sorted(_dependencies_of(stack, giver.name) & specs.keys())
+            specs[name] for name in sorted(list_dependencies(stack, giver.name) & specs.keys())
         ):
             is_given_up = not write_same_storage(giver, taker)
             if is_given_up and _takes_over(view, taker, current.spec):
@@ -193,7 +193,7 @@ def settle_owners(tx: Transaction, stack: Stack) -> None:
             )
 
 
-def _dependencies_of(stack: StackSpec, name: str) -> set[str]:
+def list_dependencies(stack: StackSpec, name: str) -> set[str]:
     """Return the direct and indirect dependencies of a service."""
     names = [name]
     for reached in names:
