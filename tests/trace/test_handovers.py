@@ -526,6 +526,31 @@ def test_a_successor_that_is_proven_early_starts_after_its_dependency(
     assert client.seen["80/tcp"][-1] == "site"
 
 
+def test_a_successor_that_is_proven_early_outwaits_a_long_migration(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
+    order = after("job", "db", Condition.HEALTHY), after("site", "job", Condition.COMPLETED)
+    split(stage, 1, app("job", mode=ServiceMode.REPLICATED_JOB), order=order)
+    for _ in range(2):
+        run(stage, 6, stalled=("job",))
+        stage.advance(400)
+    assert stage.task("site.1").desired_state is DesiredState.READY
+    finish(stage)
+    assert client.seen["80/tcp"][-1] == "site"
+
+
+def test_a_split_whose_database_crashes_is_repaired_by_the_next_deploy(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
+    services = app("db", CRASHING, mounts=(DATA,)), app("site", ports=(HTTP,))
+    deploy(stage, *services, dependencies=NEEDS_DB)
+    run(stage, 10)
+    stage.advance(400)
+    run(stage, 6)
+    assert (update(stage).failed, update(stage).state.is_active) == ("db", False)
+    split(stage, 1)
+    finish(stage, seconds=60)
+    assert client.seen["80/tcp"][-1] == "site"
+
+
 def test_a_partial_rollback_keeps_the_successor_that_has_the_port(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
     split(stage, 1, app("other", UNPULLABLE))
