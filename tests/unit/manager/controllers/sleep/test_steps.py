@@ -13,8 +13,9 @@ from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity, TaskActivity
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.holds import ServiceHold
-from skep.domain.rows.nodes import NodeOutage, NodeState
+from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Service
+from skep.domain.rows.outages import NodeOutage
 from skep.domain.rows.sleep import SleepStatus, SleepStep
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
