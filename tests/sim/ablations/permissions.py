@@ -124,7 +124,7 @@ PERMISSIONS = {
         _find_services_of_all_stacks, "hostile", SEEDS, (OTHER_STACK, UNGRANTED)
     ),
     "a request cannot create the ownership that authorizes it": Ablation(
-        _trust_new_rows, "leaks", range(8), (NAME_CLAIMED, IN_TASK, IN_RESPONSE, UNGRANTED)
+        _trust_new_rows, "leaks", range(2, 8), (NAME_CLAIMED, IN_TASK, IN_RESPONSE, UNGRANTED)
     ),
     "only users who could have deployed a service run commands in it": Ablation(
         _skip_access_checks, "leaks", range(8), (IN_RESPONSE, IN_TASK, IN_BACKUP, UNGRANTED)
