@@ -233,6 +233,8 @@ class FailureCase:
     image: str = BUSYBOX
     limits: Resources = UNLIMITED
     command: tuple[str, ...] = ()
+    prediction: str = ""
+    """The error of a replacement, which is checked while it waits, and is rejected instead."""
 
 
 BAD = {
@@ -249,6 +251,7 @@ BAD = {
         exit_codes=(1, 255),
         image="team/liar:1",
         command=("/bin/foreign",),
+        prediction="is built for another architecture",
     ),
     "forks": FailureCase(
         TaskState.FAILED,
@@ -304,6 +307,9 @@ def test_failing_service_reports_cause_and_backs_off(
     delays = pauses()  # Another attempt may start at any moment.
     assert delays == sorted(delays)
     for task in yard.failed_tasks(service):
+        if expected.prediction and task.status.state is TaskState.REJECTED:
+            assert expected.prediction in task.status.error
+            continue
         assert task.status.state is expected.state
         assert task.status.exit_code in expected.exit_codes
         assert expected.error in task.status.error

@@ -125,7 +125,7 @@ def test_the_engine_does_not_mount_the_volumes_of_a_waiting_untrusted_task(
     tmp_path: Path, docker: Dockerd
 ) -> None:
     async def body(bench: Bench) -> None:
-        new = assignment("t1", "/missing", mounts=(LOCAL,))
+        new = assignment("t1", "/data/missing", mounts=(LOCAL,))
         waiting = replace(new, task=replace(new.task, desired_state=DesiredState.READY))
         with pytest.raises(Rejected, match="not found in the image"):
             await bench.engine.prepare(waiting, NODE)
