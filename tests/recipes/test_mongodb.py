@@ -24,6 +24,8 @@ class TestMongoDB(ScenariosWithPowerCut):
     def test_drain_waits_for_a_secondary_that_is_behind(self, deployment: Deployment) -> None:
         node, primary = deployment.find_leader_node(), deployment.ask("find_leader")
         behind = min(set(deployment.list_containers().values()) - {primary})
+        # After a restart, the primary briefly reports a lag that the members no longer have.
+        deployment.ask("measure_lag_s", until=lambda lag_s: lag_s < 3)
         deployment.ask("set_frozen", behind, True)
         try:
             deployment.ask("measure_lag_s", until=lambda lag_s: lag_s > 15)
