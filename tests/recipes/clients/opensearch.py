@@ -28,8 +28,8 @@ class Client:
 
     def read(self) -> list[int]:
         self.call("POST", "numbers/_refresh")
-        found = self.call("GET", "numbers/_search?size=10000&allow_partial_search_results=false")
-        return [int(hit["_id"]) for hit in found["hits"]["hits"]]
+        response = self.call("GET", "numbers/_search?size=10000&allow_partial_search_results=false")
+        return [int(hit["_id"]) for hit in response["hits"]["hits"]]
 
     def close(self) -> None:
         self._connection.close()

@@ -83,8 +83,8 @@ class MachineConnections:
 
     async def find_open(self, addresses: Set[Attachment]) -> _FoundConnections:
         own = (client for client in self._all.clients if client.machine == self._machine)
-        found = [client for client in own if client.address in addresses]
-        return _FoundConnections(self._all, self._machine, found)
+        clients = [client for client in own if client.address in addresses]
+        return _FoundConnections(self._all, self._machine, clients)
 
 
 class _FoundConnections:

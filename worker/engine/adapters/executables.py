@@ -58,14 +58,14 @@ class CommandChecker:
         await self._check_content(f'"{program}" {self.place}', path, file, depth)
 
     async def _find(self, program: str) -> tuple[str, File | None]:
-        found: tuple[str, File | None] = program, None
+        candidate: tuple[str, File | None] = program, None
         for directory in [""] if "/" in program else self.search_path.split(":"):
             path = posixpath.join(self.working_dir, directory, program)
             if (file := await self.inspect(path)) is not None:
-                found = path, file
+                candidate = path, file
                 if file.is_executable:
                     break
-        return found
+        return candidate
 
     async def _check_content(self, subject: str, path: str, file: File, depth: int) -> None:
         if file.head is None or depth >= _DEPTH_LIMIT:
@@ -87,10 +87,10 @@ class CommandChecker:
         # The kernel does not search PATH.
         interpreter = executable.interpreter and posixpath.join(".", executable.interpreter)
         for needed in filter(None, (interpreter, executable.program)):
-            found, other = await self._find(needed)
+            resolved, other = await self._find(needed)
             if other is None or not other.is_executable:
                 raise self._reject(_describe_missing(subject, needed, executable.format))
-            await self._check_content(f"the interpreter of {subject}", found, other, depth + 1)
+            await self._check_content(f"the interpreter of {subject}", resolved, other, depth + 1)
 
     def _reject(self, message: Text) -> TaskRejected:
         return TaskRejected(message, build_cause(self.code))
