@@ -55,7 +55,7 @@ WITHIN_S = 120.0
 
 
 class SteppedClock(LoopClock):
-    """A clock on which `sleep` blocks until `step` is called."""
+    """A clock on which `sleep` blocks until `step` is called, unless it only yields."""
 
     def __init__(self) -> None:
         self._ahead_s = 0.0
@@ -68,6 +68,10 @@ class SteppedClock(LoopClock):
         return WallNs(super().wall() + int(self._ahead_s) * SECOND_NS)
 
     async def sleep(self, delay_s: float) -> None:
+        if delay_s == 0:
+            # A query yields to the event loop whenever it has been busy for a while.
+            await super().sleep(delay_s)
+            return
         self._is_asleep.set()
         await self._is_due.wait()
         self._is_due.clear()
