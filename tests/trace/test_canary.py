@@ -225,7 +225,7 @@ def test_share_grows_only_once_its_tasks_are_healthy() -> None:
     stage.settle()
     assert len(buckets(stage)) == 2
     stage.run()
-    assert (len(buckets(stage)), len(healthy(stage, 2))) == (10, 2)
+    assert (len(buckets(stage)), len(healthy(stage, 2))) == (10, 4)
 
 
 @pytest.mark.parametrize(

@@ -110,10 +110,5 @@ class CanaryPolicy(Struct, frozen=True, kw_only=True):
             return 0
         return DEFAULT_SHARE if self.share is None else self.share
 
-    def count_tasks(self, replicas: int, step: int) -> int:
-        """Return how many tasks the new revision needs in a step, in addition to `replicas`."""
-        share = FULL_SHARE if self.is_blue_green else max(self.share_at(step), 1)
-        return -(-replicas * share // FULL_SHARE)
-
 
 NO_CANARY = CanaryPolicy()

@@ -13,6 +13,7 @@ from random import Random
 
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service
@@ -118,7 +119,7 @@ async def _wait_for_both(cluster: SimCluster, stable: int, new: int) -> None:
         if service is None or not service.is_awaiting_promotion:
             return False
         replicas = service.spec.replicas
-        return counts == {stable: replicas, new: service.spec.canary.count_tasks(replicas, 0)}
+        return counts == {stable: replicas, new: count_canary_tasks(service.spec, replicas, 0)}
 
     await cluster.world.eventually("both revisions have their tasks", is_ready, within_s=SETTLED_S)
 

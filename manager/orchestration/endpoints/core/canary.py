@@ -6,6 +6,7 @@ from collections.abc import Sequence, Set
 from typing import NamedTuple
 
 from skep.domain.base import TaskId
+from skep.domain.canary_tasks import count_stable_tasks
 from skep.domain.messages.endpoints import TrafficSplit, is_serving
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Service, Task
@@ -44,10 +45,13 @@ def divide_traffic(service: Service, tasks: Sequence[Task], *, is_routed: bool) 
         withheld.update(task.id for task in new)
     elif share == FULL_SHARE:
         withheld.update(task.id for task in old)
-    elif not is_routed and canary.phase.is_undecided:
-        # Connections are spread evenly over the endpoints, so their numbers determine the share.
-        needed = max(round(len(serving_new) * (FULL_SHARE - share) / share), 1)
-        withheld.update(task.id for task in serving_old[needed:])
+    elif canary.phase.is_undecided:
+        needed = count_stable_tasks(service.spec, share)
+        if not is_routed:
+            # Connections are spread evenly over endpoints, so their numbers determine the share.
+            needed = max(round(len(serving_new) * (FULL_SHARE - share) / share), 1)
+        if needed is not None:
+            withheld.update(task.id for task in serving_old[needed:])
     split = TrafficSplit(
         revision=canary.revision,
         stable_revision=canary.stable_revision,

@@ -14,6 +14,7 @@ import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
@@ -82,7 +83,7 @@ def split_tracks(snapshot: Snapshot, canary: CanaryStatus) -> tuple[Track, Track
         return slot is None, not (slot and slot.is_serving), number not in preferred, number
 
     numbers = sorted({*preferred, *new_slots}, key=rank)[: spec.replicas]
-    count = spec.canary.count_tasks(spec.replicas, canary.step)
+    count = count_canary_tasks(spec, spec.replicas, canary.step)
     if canary.phase is CanaryPhase.SWITCHED:
         count = spec.replicas
     return _build_track(old, old_slots, numbers), _build_track(new, new_slots, numbers[:count])

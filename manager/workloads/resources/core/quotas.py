@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from skep.domain.base import Pairs, TaskId, encode, lookup, replace
+from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.types import INT64_MAX
 from skep.domain.options.values import size_bytes
@@ -160,7 +161,7 @@ def count_of(view: View, row: Object | None) -> Count:
             tasks = max(replicas * times, in_runs, _replicas_after_rollback(view, row))
             if row.canary is not None and row.canary.phase.keeps_stable:
                 # The last step is charged up front, because steps start without a quota check.
-                tasks += row.spec.canary.count_tasks(replicas, -1)
+                tasks += count_canary_tasks(row.spec, replicas, -1)
             return Count(tasks=tasks, objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))

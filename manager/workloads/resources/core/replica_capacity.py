@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 
 from skep.domain.base import TaskId, replace
+from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.manager.database.store.core.tables import View
@@ -41,7 +42,7 @@ class CapacitySearch:
         self.replicas = service.spec.replicas - len(waiting)
         """The number of replicas that have capacity so far."""
         has_canary = service.canary is not None and service.canary.phase.keeps_stable
-        self._canary = service.spec.canary if has_canary else None
+        self._released_spec = service.spec if has_canary else None
         self._tasks = self._count_tasks(self.replicas)
         self._slot = max((task.slot for task in snapshot.tasks), default=0) + 1
         task = snapshot.new_task(self._slot, find_stable_revision(snapshot))
@@ -95,4 +96,5 @@ class CapacitySearch:
 
     def _count_tasks(self, replicas: int) -> int:
         """Return the number of tasks for a replica count, including a release's extra tasks."""
-        return replicas + (0 if self._canary is None else self._canary.count_tasks(replicas, -1))
+        spec = self._released_spec
+        return replicas + (0 if spec is None else count_canary_tasks(spec, replicas, -1))
