@@ -95,7 +95,9 @@ def build_listing(
     services = [target.service for target in targets]
     labels_of = _resolve_labels(services, limiter)
     splitters = {
-        row.name: Splitter(row.service_id, limiter.suffix_of(row.service_id), labels_of[row.name])
+        row.name: Splitter(
+            row.service_id, limiter.suffix_of(row.service_id), labels_of[row.name], row.split
+        )
         for row in services
         if row.split is not None and row.routed
         if any(label.startswith(_ROUTERS) for label in labels_of[row.name])

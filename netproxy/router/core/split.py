@@ -3,7 +3,8 @@
 Traefik restarts its weighted round robin whenever any route changes, so a child with a small weight
 may never get its turn on a quiet site. Routers therefore point at a **parent** with `BUCKETS`
 children of equal weight, and each task carries the labels of the buckets that its revision serves.
-A cookie keeps a client in its bucket.
+A cookie keeps a client in its bucket. Shared caches do not store a response that sets a cookie, so
+each parent has a twin without one, for when a single revision has all buckets.
 
 Labels cannot define a weighted service, so parents are in the router's file. They do not depend on
 the share. Every bucket must always have a server, or else the whole route fails.
@@ -22,6 +23,7 @@ from skep.netproxy.router.core.requests import Bucket
 from skep.netproxy.router.core.scrape import strip_generation
 
 PARENT_SUFFIX = "-split"
+_TWIN_SUFFIX = "-whole"
 _ROUTERS, _SERVICES = "traefik.http.routers.", "traefik.http.services."
 _COOKIE = "loadbalancer.sticky.cookie"
 
@@ -31,8 +33,11 @@ Labels = Mapping[str, str]
 class Splitter:
     """Rewrites one service's labels, which must have unique names (see `resolve_claims`)."""
 
-    def __init__(self, service_id: ServiceId, suffix: str, labels: Labels) -> None:
+    def __init__(
+        self, service_id: ServiceId, suffix: str, labels: Labels, split: TrafficSplit
+    ) -> None:
         """Initialize the splitter. `suffix` ends the names in `labels`."""
+        self._parent_suffix = PARENT_SUFFIX if 0 < len(split.buckets) < BUCKETS else _TWIN_SUFFIX
         self._service_id = service_id
         self._suffix = suffix
         self._balancers = _read_balancers(labels)
@@ -60,7 +65,7 @@ class Splitter:
                 continue
             if name := self._shared.get(labels.get(f"{router}.service", default)):
                 is_test = router.endswith(f"{TEST_ROUTER_SUFFIX}-{self._suffix}")
-                target = f"{name}-test" if is_test else f"{name}{PARENT_SUFFIX}@file"
+                target = f"{name}-test" if is_test else f"{name}{self._parent_suffix}@file"
                 result[f"{router}.service"] = target
         return result
 
@@ -87,15 +92,16 @@ class Splitter:
 
 
 def define_parents(parents: Iterable[str]) -> dict[str, object]:
-    """Return the `http.services` section of the router's file for these parents."""
-
-    def define(name: str) -> object:
+    """Return the `http.services` section of the router's file for these parents and their twins."""
+    services: dict[str, object] = {}
+    for parent in sorted(parents):
+        name = parent.removesuffix(PARENT_SUFFIX)
         children = [{"name": f"{_bucket_name(name, n)}@swarm", "weight": 1} for n in range(BUCKETS)]
         digest = hashlib.sha256(strip_generation(name).encode()).hexdigest()
         cookie = {"name": f"skep_{digest[:8]}", "httpOnly": True}
-        return {"weighted": {"services": children, "sticky": {"cookie": cookie}}}
-
-    return {parent: define(parent.removesuffix(PARENT_SUFFIX)) for parent in sorted(parents)}
+        services[parent] = {"weighted": {"services": children, "sticky": {"cookie": cookie}}}
+        services[f"{name}{_TWIN_SUFFIX}"] = {"weighted": {"services": children}}
+    return services
 
 
 def pin_cookie_names(labels: Labels) -> dict[str, str]:

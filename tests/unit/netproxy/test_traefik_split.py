@@ -8,6 +8,7 @@ from pathlib import Path
 
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.endpoints import RouterFiles, TrafficSplit
+from skep.domain.spec.canary import BUCKETS
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.server import RouterServer
@@ -69,6 +70,13 @@ def test_split_preserves_sticky_sessions_and_survives_a_netproxy_restart(tmp_pat
                 now = await visit(host)
                 assert {n for n in browsers[0].cookies if not n.startswith("skep_")} == {cookie}
                 assert now.count("new") == 2 * count
+                newcomer = Browser("a.org")
+                for _ in range(BUCKETS):
+                    # A whole round leaves the round robin where it was.
+                    newcomer.cookies.clear()
+                    await asyncio.to_thread(newcomer.get, host)
+                is_assigned = any(name.startswith("skep_") for name in newcomer.cookies)
+                assert is_assigned == (0 < count < BUCKETS)
                 assert all(new in (old, "new") for old, new in zip(before, now, strict=True))
                 before = now
             server.close()
