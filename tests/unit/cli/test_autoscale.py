@@ -217,6 +217,24 @@ def test_quota_capacity_and_maximum(shell: Shell, queue: Queue) -> None:
     assert "than the maximum of 6" in succeed(shell, f"service why {NAME}")
 
 
+@pytest.mark.parametrize(("released", "replicas"), [(NAME, 3), ("shop_web", 4)])
+def test_quota_for_a_release_is_left_free(
+    shell: Shell, queue: Queue, released: str, replicas: int
+) -> None:
+    add_deployer(shell, "anna", "shop")
+    succeed(shell, "user limit anna --tasks 8")
+    shell.cluster.act_as("anna")
+    web = "  web: {command: serve, user: nobody, deploy: {replicas: 2}}\n"
+    succeed(shell, f"deploy shop -c {shell.file(STACK.format(version=1, min=1, max=6) + web)}")
+    succeed(shell, f"service update --update-strategy blue-green {released}")
+    queue.expect(1000, replicas)
+    shell.cluster.advance(30)
+    assert count(shell) == replicas
+    assert "blue-green releases need" in succeed(shell, f"service why {NAME}")
+    succeed(shell, f"service update --args next {released}")
+    succeed(shell, f"service promote {released}")
+
+
 def test_deployer_cannot_run_a_command_in_a_privileged_task(shell: Shell, queue: Queue) -> None:
     add_deployer(shell, "anna", "shop")
     succeed(shell, f"deploy {file(shell)}")

@@ -7,7 +7,9 @@ from collections.abc import Callable
 
 from skep.domain.base import replace
 from skep.domain.rows.autoscale import DECISIONS_LIMIT, AutoscaleStatus, ScalingDecision
+from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.objects import Service
+from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.rows.users import User
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
@@ -15,6 +17,8 @@ from skep.manager.orchestration.services.scaling import scale
 from skep.manager.workloads.resources.core import quotas
 
 Check = Callable[[Transaction, User], None]
+
+_RESERVED = ", counting the tasks that canary and blue-green releases need"
 
 
 def apply_decision(  # noqa: PLR0913 - independent options
@@ -58,8 +62,12 @@ def apply_decision(  # noqa: PLR0913 - independent options
 
 
 def _fit_quota(tx: Transaction, service: Service, replicas: int, check: Check) -> tuple[int, str]:
-    """Return the highest allowed count up to `replicas`, and the reason if it is lower."""
-    current = service.spec.replicas
+    """Return the highest allowed count up to `replicas`, and the reason if it is lower.
+
+    The count leaves room for the additional tasks of the owner's canary and blue-green releases.
+    """
+    assert service.spec.autoscale is not None, service.id
+    current, min_replicas = service.spec.replicas, service.spec.autoscale.min_replicas
     if replicas <= current or not service.owner:
         return replicas, ""
     user = tx.get(User, service.owner)
@@ -71,16 +79,43 @@ def _fit_quota(tx: Transaction, service: Service, replicas: int, check: Check) -
         return replicas, ""
     usage = quotas.count_usage(tx, user)
 
+    releasable = [row for row in tx.all(Service) if row.owner == user.id and _may_release(row)]
+
     def find_violation(count: int) -> str:
+        # Waking and reaching the minimum matter more than the next release.
+        reserved = releasable if count > max(min_replicas, 1) else []
+        rows = {service.id: service} | {row.id: _in_release(row) for row in reserved}
+        rows[service.id] = replace(rows[service.id], spec=replace(service.spec, replicas=count))
         trial = Transaction(tx, tx.now_ns)
-        trial.update(replace(service, spec=replace(service.spec, replicas=count)))
+        for row in rows.values():
+            trial.update(row)
         try:
             quotas.check_quota(trial, user, usage)
             check(trial, user)
         except CallError as error:
-            return f"quota reached: {error}"
+            return f"quota reached{_RESERVED if reserved else ''}: {error}"
         return ""
 
     counts = range(current + 1, replicas + 1)
     allowed = current + bisect_left(counts, True, key=lambda count: bool(find_violation(count)))
     return allowed, find_violation(allowed + 1) if allowed < replicas else ""
+
+
+def _may_release(service: Service) -> bool:
+    """Return whether a service's next release would add tasks that it is not charged for yet."""
+    is_charged = service.canary is not None and service.canary.phase.keeps_stable
+    return service.spec.canary.is_enabled and not (is_charged or service.is_removing)
+
+
+def _in_release(service: Service) -> Service:
+    """Return a service as it is charged during a release."""
+    revision = service.task_revision
+    update = UpdateStatus(
+        state=UpdateState.UPDATING,
+        revision=revision,
+        base_revision=revision,
+        policy=service.spec.update,
+        started_at_ns=0,
+        canary=CanaryStatus(revision=revision, stable_revision=revision),
+    )
+    return replace(service, update=update)
