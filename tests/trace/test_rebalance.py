@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.nodes import Availability
+from skep.domain.rows.datapaths import PathFault
+from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.operations import (
     Operation,
@@ -24,6 +25,7 @@ from skep.domain.rows.rebalance import Rebalance, TaskMove
 from skep.domain.rows.states import TaskState, Writer
 from skep.domain.spec.service import (
     DisruptionBudget,
+    HealthCheck,
     Placement,
     Port,
     PortMode,
@@ -208,7 +210,7 @@ def test_destination_is_not_overcommitted(stage: Stage) -> None:
         {"mounts": (replace(VOLUME, driver="plugin", source="{{.Service.Name}}"),)},
         {"update": UpdatePolicy(order=UpdateOrder.STOP_FIRST)},
         {"stop_after_disconnect_ns": 30 * SECOND_NS},
-        {"disruption_budget": DisruptionBudget()},
+        {"safe_to_stop": HealthCheck(test=("CMD", "true"))},
         {"env": (("SHARD", "{{.Task.Slot}}"),)},
         {"mode": ServiceMode.REPLICATED_JOB},
         {"ports": (Port(target=80, mode=PortMode.HOST),)},
@@ -229,6 +231,28 @@ def test_old_task_stays_if_replacement_fails(stage: Stage, behave: Behavior, err
     before = stage.tasks()
     (failed,) = rebalance(stage, behave).failed
     assert error in failed.error
+    assert stage.tasks() == before
+
+
+@pytest.mark.parametrize("max_unavailable", [0, 1])
+def test_stateless_service_moves_within_its_budget(stage: Stage, max_unavailable: int) -> None:
+    crowd(
+        stage, spec(replicas=4, disruption_budget=DisruptionBudget(max_unavailable=max_unavailable))
+    )
+    assert not rebalance(stage).failed
+    assert count(stage) == {"n1": 2, "new": 2}
+
+
+def test_budget_keeps_the_old_task_if_its_peers_cannot_reach_the_replacement(stage: Stage) -> None:
+    crowd(stage, spec(replicas=2, disruption_budget=DisruptionBudget(max_unavailable=0)))
+    before = stage.tasks()
+    start(stage)
+    stage.run()
+    faults = (PathFault(peers=("n1",), peer_count=1),)
+    (node,) = (row for row in stage.store.tables.all(Node) if row.id == "new")
+    stage.store.commit(lambda tx: tx.update(replace(node, path_faults=faults)))
+    wait(stage, 30)
+    assert "disruption budget" in state(stage).failed[0].error
     assert stage.tasks() == before
 
 

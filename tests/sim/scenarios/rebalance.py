@@ -14,7 +14,7 @@ from skep.client import Cluster
 from skep.client.errors import FailedPrecondition
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.operations import OperationKind
-from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.spec.service import DisruptionBudget, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.environment.world import World
@@ -34,7 +34,11 @@ async def rebalance(world: World) -> None:
             await client.nodes.update(worker.name, availability=Availability.PAUSE)
         replicas = {"shop_web": len(cluster.workers), "shop_api": 2, "shop_cron": 1}
         task = TaskSpec(run=RunSpec(command=("web",)))
-        specs = (ServiceSpec(name=name, task=task, replicas=n) for name, n in replicas.items())
+        budgets = {"shop_web": DisruptionBudget(max_unavailable=0)}
+        specs = (
+            ServiceSpec(name=name, task=task, replicas=n, disruption_budget=budgets.get(name))
+            for name, n in replicas.items()
+        )
         await client.stacks.deploy(StackSpec(name="shop", services=tuple(specs)))
         await client.stacks.wait("shop", timeout_s=120)
         for worker in empty:

@@ -43,8 +43,10 @@ def find_obstacle(view: View, snapshot: Snapshot) -> Text:
 def _find_in_spec(snapshot: Snapshot) -> Text:
     service, spec = snapshot.service, snapshot.spec
     tasks = [task for task in snapshot.tasks if task.is_wanted]
-    if spec.has_members or is_numbered(spec) or snapshot.budget() is not None:
-        return "it has members, numbered replicas, a disruption budget or a safe-to-stop check"
+    if spec.has_members or is_numbered(spec):
+        return "it has members or numbered replicas"
+    if any(map(snapshot.find_check_revision, tasks)):
+        return "it has a safe-to-stop check"
     # Even with `x-movable`, the data would stay behind.
     if any(item.kind is not StorageKind.SHARED for item in writable_storage_of(spec)) or any(
         task.volumes or snapshot.is_pinned(task) for task in tasks

@@ -20,6 +20,7 @@ from skep.explain.text import format_duration
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.rebalance.core import eligibility
+from skep.manager.orchestration.orchestrator.core.disruptions import Ledger
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.orchestrator.core.snapshot import SilentNs, Snapshot, read_snapshot
@@ -57,6 +58,14 @@ def advance_move(tx: Transaction, move: TaskMove, silent_ns: SilentNs) -> TaskMo
         return abandon_move(tx, move, error)
     if not is_proven(snapshot, new):
         return None
+    if snapshot.budget() is not None:
+        # The budget counts the replacement only if the service's other tasks can reach it.
+        trial = Transaction(tx, tx.now_ns)
+        trial.update(new.as_regular())
+        ledger = Ledger(read_snapshot(trial, snapshot.service, tx.now_ns, str, silent_ns))
+        if not ledger.allows([old]):
+            error = ledger.describe(old)
+            return abandon_move(tx, move, error) if error else None
     tx.update(new.as_regular())
     tx.update(replace(old, desired_state=DesiredState.SHUTDOWN))
     return replace(move, finished_at_ns=tx.now_ns)
