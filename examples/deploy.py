@@ -22,11 +22,13 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
             print(f"{service.service}: {service.summary}")
             for finding in service.findings:
                 print("; ".join(filter(None, (f"  {finding.message}", finding.advice))))
-        if stack.revision > 1 and not isinstance(error, client.RolledBack):
+        if 0 < stack.complete_revision < stack.revision and not isinstance(
+            error, client.RolledBack
+        ):
             try:
-                restored = cluster.stacks.rollback(stack.name, stack.revision - 1).stack
+                restored = cluster.stacks.rollback(stack.name, stack.complete_revision).stack
                 print(
-                    f"{stack.name}: rolled back to {stack.revision - 1} as revision "
+                    f"{stack.name}: rolled back to {stack.complete_revision} as revision "
                     f"{restored.revision}"
                 )
             except client.FailedPrecondition as refusal:

@@ -17,9 +17,10 @@ def with_outcomes(revisions: Sequence[StackRevision]) -> tuple[StackRevision, ..
         revisions: The retained revisions, latest first.
     """
     rows = {row.number: row for row in revisions}
+    successors = {row.predecessor: row for row in revisions}
     result = []
     for row in rows.values():
-        successor, abandoned_at_ns = rows.get(row.number + 1), row.abandoned_at_ns
+        successor, abandoned_at_ns = successors.get(row.number), row.abandoned_at_ns
         if successor is not None and _goes_back(rows, successor):
             outcome = RevisionOutcome.ROLLED_BACK
             abandoned_at_ns = abandoned_at_ns or successor.created_at_ns
@@ -68,7 +69,7 @@ def _origin(rows: Mapping[int, StackRevision], number: int) -> int:
 
 def _goes_back(rows: Mapping[int, StackRevision], row: StackRevision) -> bool:
     """Return whether a revision is a rollback, other than one that undoes an earlier rollback."""
-    return bool(row.restores) and _origin(rows, row.number) <= _origin(rows, row.number - 1)
+    return bool(row.restores) and _origin(rows, row.number) <= _origin(rows, row.predecessor)
 
 
 def _is_same_release(first: StackSpec, second: StackSpec) -> bool:

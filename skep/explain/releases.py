@@ -32,7 +32,7 @@ def describe_changes(revisions: Sequence[StackRevision]) -> dict[int, str]:
     rows = {row.number: row for row in revisions}
     summaries = {}
     for row in revisions:
-        before = rows.get(row.number - 1)
+        before = rows.get(row.predecessor)
         changes = ""
         if before is not None:
             is_redacted = diff.list_caveats(row.spec.services)
@@ -69,7 +69,7 @@ def find_introduction(revisions: Sequence[StackRevision], service: Service) -> S
     introduction = None
     for row in revisions:
         spec = next((spec for spec in row.spec.services if spec.name == service.name), None)
-        if spec is None or (introduction and introduction.number != row.number + 1):
+        if spec is None or (introduction and introduction.predecessor != row.number):
             return None
         versions = (
             with_preserved_fields(spec, service.spec),
@@ -177,7 +177,7 @@ def _describe(release: StackRevision) -> str:
 
 
 def _finding(stack: str, service: Service, release: StackRevision, message: str) -> Observation:
-    changes = command(f"skep stack diff {stack} {release.number - 1} {release.number}")
+    changes = command(f"skep stack diff {stack} {release.predecessor} {release.number}")
     steps = (
         "see what changed: " + changes,
         "check the logs: " + logs_command(service.name),

@@ -206,7 +206,7 @@ def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
             if update.state is not UpdateState.ROLLBACK_COMPLETED:
                 return f"{text}, updated {ago} ago; converged"
             # A rollback creates a new revision.
-            if update.revision + 1 == service.revision:
+            if update.rollback_revision == service.revision:
                 rollback = f"rolled back to revision {update.base_revision} {ago} ago"
                 return f"{text}, {rollback}; converged"
         return f"{text}; converged"

@@ -64,6 +64,8 @@ class RevisionDetails(Struct, frozen=True, kw_only=True):
     is_present: bool = False
     can_return: bool = False
     """Whether the user can roll back to this revision."""
+    can_compare: bool = False
+    """Whether a service's revision has a retained predecessor."""
     author: str = ""
     """This and the following fields are set only for a stack's revisions."""
     commit: str = ""
@@ -165,6 +167,7 @@ def _build_revisions(
                 what=revision.note or changes or "updated",
                 is_present=revision.number == current,
                 can_return=revision.number != current and revision.number in permissions.revisions,
+                can_compare=previous is not None,
             )
         )
     return tuple(details)

@@ -157,7 +157,9 @@ def test_deploy_waits_for_a_canary_that_a_service_update_started(outcome: int) -
     else:
         abort(stage)
     wait(stage)
-    assert {stage.service(name).task_revision for name in ("api", "web", "front")} == {outcome}
+    # The update of web took number 2, so the deploy is revision 3.
+    expected = [3, 2, 3] if outcome == 2 else [1, 1, 1]
+    assert [stage.service(name).task_revision for name in ("api", "web", "front")] == expected
     assert stage.stack().spec.services == shop(outcome).services
 
 

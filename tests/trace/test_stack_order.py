@@ -257,7 +257,7 @@ def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure:
     stage.deploy(shop(2, bad, service("new")), keep_on_failure=keep_on_failure)
 
     def fail(task: Task, state: TaskState | None) -> TaskState | None:
-        is_failure = task.service_name == "worker" and task.revision > 1
+        is_failure = task.service_name == "worker" and task.revision == 3
         return TaskState.FAILED if is_failure and state is TaskState.RUNNING else state
 
     for _ in range(40):

@@ -47,6 +47,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     record_storage,
 )
 from skep.manager.orchestration.services import ahead, canary, failed_images
+from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
 from skep.manager.orchestration.services.revisions import (
     RollbackGuard,
     find_rollback_blocker,
@@ -61,8 +62,6 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Number of revisions retained as a service's history, in addition to those that tasks use.
-REVISION_HISTORY_LIMIT = 10
 # A lost node affects every service that it ran. With one command per service, a large cluster could
 # lose nodes faster than their tasks are replaced.
 CONCURRENT_SERVICES = 8
@@ -327,6 +326,7 @@ class Reaper(ServiceReconciler):
         remaining = tuple(tx.tasks_of_service(service_id, include_extra=True))
         if service is not None and service.is_removing and not remaining:
             record_writer(tx, service)
+            retire_numbers(tx, service)
             tx.remove(Service, service_id)
             service = None
         self._trim_revisions(tx, service_id, service, remaining)
@@ -341,9 +341,8 @@ class Reaper(ServiceReconciler):
         needed = {task.revision for task in remaining}
         if service is not None:
             needed.update((service.task_revision, service.started_revision))
-            needed.update(
-                range(service.revision - REVISION_HISTORY_LIMIT + 1, service.revision + 1)
-            )
+            numbers = sorted(row.number for row in tx.revisions_of(service_id))
+            needed.update(numbers[-REVISION_HISTORY_LIMIT:])
             if service.previous_revision is not None:
                 needed.add(service.previous_revision)
             if service.update is not None:

@@ -34,6 +34,7 @@ from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images
+from skep.manager.orchestration.services.numbering import next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
 from skep.manager.orchestration.services.scaling import (
@@ -48,29 +49,34 @@ RollbackGuard = Callable[[View, Service, Revision], str]
 """Returns why the leader may not restore a revision of a service, or "" if it may."""
 
 
-def create(tx: Transaction, service: Service) -> None:
-    """Create a service with its first revision."""
+def create(tx: Transaction, service: Service, release: int = 0) -> Service:
+    """Create a service with its first revision, and return it. For `release`, see `change`."""
+    number = next_service_number(tx, service, 0, release)
+    service = replace(service, revision=number, task_revision=number)
     spec = with_replicas(service.spec, service.spec.replicas)
     service = with_writers(tx, replace(service, spec=spec))
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
-    _add_revision(tx, service, "created")
+    _add_revision(tx, service, 0, "created")
+    return service
 
 
-def change(
+def change(  # noqa: PLR0913 - independent options
     tx: Transaction,
     service: Service,
     spec: ServiceSpec,
     *,
     start_run: bool = True,
     is_rollback: bool = False,
+    release: int = 0,
 ) -> Service:
     """Apply a new spec to a service and return the updated service.
 
     An identical spec changes nothing, except that it resumes a paused update and starts a stopped
     service. A job starts a run with the new spec unless `start_run` is false, as it is during a
     rollback. A spec that differs only in its replica count scales the service, without a revision.
-    With `is_rollback`, the spec is not released as a canary.
+    With `is_rollback`, the spec is not released as a canary. `release` is the number of the stack
+    revision that the change applies, if any; see `numbering`.
     """
     status = service.update
     if spec == service.spec:
@@ -87,7 +93,7 @@ def change(
     if is_scaling:
         changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
     else:
-        changed = _with_spec(tx, service, spec)
+        changed = _with_spec(tx, service, spec, release)
         changed = replace(changed, update=_status_after(tx, service, changed))
         changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
@@ -95,7 +101,7 @@ def change(
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     if not is_scaling:
-        _add_revision(tx, changed, "")
+        _add_revision(tx, changed, service.revision, "")
     return changed
 
 
@@ -116,13 +122,13 @@ def ignore_budget(tx: Transaction, service: Service) -> bool:
     return True
 
 
-def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
+def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec, release: int) -> Service:
     """Return the service with its next revision.
 
     Its ports are unchanged until the allocator has assigned the new ports. This preserves dynamic
     port numbers and avoids rejecting clients in the meantime.
     """
-    number = service.revision + 1
+    number = next_service_number(tx, service, service.revision, release)
     task_revision = _task_revision(tx, service, spec, number)
     is_restart = same_tasks(
         replace(service.spec, backup=spec.backup, autoscale=spec.autoscale), spec
@@ -216,6 +222,7 @@ def roll_back(  # noqa: PLR0913 - independent options
     automatic: bool,
     start_run: bool = True,
     since: Revision | None = None,
+    release: int = 0,
 ) -> Service:
     """Restore the spec of an earlier revision, using the current spec's rollback policy.
 
@@ -231,6 +238,7 @@ def roll_back(  # noqa: PLR0913 - independent options
             starts one, because an old migration must not run just because something else failed.
         since: First revision of the update, against which preserved changes are determined.
             Defaults to the first revision of the current tasks.
+        release: The number of the stack revision that the rollback is part of, if any.
 
     Returns:
         The updated service.
@@ -245,10 +253,12 @@ def roll_back(  # noqa: PLR0913 - independent options
     failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
     failed_images.clear_failed(tx, stack, () if automatic else (spec,))
     failed = service.update if automatic else None
+    rolled_back = _with_spec(tx, service, spec, release)
     status = UpdateStatus(
         state=UpdateState.ROLLBACK_STARTED,
         revision=service.revision,
         base_revision=to.number,
+        rollback_revision=rolled_back.revision,
         policy=service.spec.rollback,
         started_at_ns=tx.now_ns,
         message=reason,
@@ -257,7 +267,7 @@ def roll_back(  # noqa: PLR0913 - independent options
         is_requested=not automatic,
     )
     status = _with_resolved_policy(tx, service, status, spec)
-    rolled_back = replace(_with_spec(tx, service, spec), update=status, image_problem="")
+    rolled_back = replace(rolled_back, update=status, image_problem="")
     if automatic:
         rolled_back = replace(rolled_back, previous_revision=None)
     if automatic and service.is_stopped:
@@ -271,7 +281,7 @@ def roll_back(  # noqa: PLR0913 - independent options
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
     note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
-    _add_revision(tx, rolled_back, note, to)
+    _add_revision(tx, rolled_back, service.revision, note, to)
     return rolled_back
 
 
@@ -553,7 +563,7 @@ def _with_resolved_policy(
 
 
 def _add_revision(
-    tx: Transaction, service: Service, note: str, restored: Revision | None = None
+    tx: Transaction, service: Service, predecessor: int, note: str, restored: Revision | None = None
 ) -> None:
     principal = derive_principal(tx, service, service.spec)
     spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
@@ -562,6 +572,7 @@ def _add_revision(
             id=revision_id(service.id, service.revision),
             service_id=service.id,
             number=service.revision,
+            predecessor=predecessor,
             spec=service.spec,
             task_revision=service.task_revision,
             note=note,

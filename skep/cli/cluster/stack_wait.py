@@ -171,7 +171,7 @@ def _rollback_target(stack: Stack, deploy: DeployStackResponse | None) -> int:
     if deploy is None:
         return 0 if update is None or update.state is UpdateState.COMPLETED else base
     has_changed = bool(deploy.created or deploy.updated or deploy.removed)
-    return base or deploy.stack.revision - 1 if has_changed else 0
+    return base if has_changed else 0
 
 
 async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...]:

@@ -88,7 +88,7 @@ def diff(options: StackDiffOptions) -> None:
             _show_changes(options, (new.number, "live services"), new.spec.services, live)
             return
         old = _get_revision(
-            options.ref, revisions, new.number - 1 if options.old is None else options.old
+            options.ref, revisions, new.predecessor if options.old is None else options.old
         )
         numbers = (old.number, new.number)
         _show_changes(options, numbers, old.spec.services, new.spec.services)

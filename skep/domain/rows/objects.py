@@ -206,7 +206,9 @@ class Service(Object, frozen=True, kw_only=True):
     name: str
     spec: ServiceSpec
     revision: int = 1
-    """Incremented with every new spec, but not by scaling."""
+    """Increases with every new spec, but not by scaling. In a stack, the numbers come from the
+    stack's sequence, so they are not consecutive and may not start at 1.
+    """
     task_revision: int = 1
     """The revision that tasks should run: the oldest one with the same task definition as the
     current spec. Scaling therefore replaces no tasks, and tasks from before an update remain valid
@@ -350,7 +352,7 @@ class Service(Object, frozen=True, kw_only=True):
             and update.state.is_rollback
             and not (update.is_requested or update.is_superseded)
             # A rollback creates its own revision. Any later revision takes precedence.
-            and update.revision + 1 == self.revision
+            and update.rollback_revision == self.revision
         )
         return update.revision if update is not None and is_auto_rollback else self.revision
 
@@ -378,6 +380,8 @@ class Revision(Object, frozen=True, kw_only=True):
     service_id: ServiceId
     number: int
     spec: ServiceSpec
+    predecessor: int = 0
+    """The number of the revision that this one replaced, or 0 if it created the service."""
     task_revision: int = 0
     """The service's `task_revision` at that time."""
     note: str = ""

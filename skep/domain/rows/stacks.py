@@ -67,6 +67,9 @@ class Stack(Object, frozen=True, kw_only=True):
     name: str
     spec: StackSpec
     revision: int = 1
+    """The revision of `spec`. A service that has been changed since has a higher number."""
+    retired_revision: int = 0
+    """The highest revision of a deleted service, if it exceeded `revision`. It is not reused."""
     owner: str = ""
     update: StackUpdate | None = None
     """The latest update of the stack as a whole."""
@@ -131,6 +134,8 @@ class StackRevision(Object, frozen=True, kw_only=True):
 
     stack_id: StackId
     number: int
+    predecessor: int = 0
+    """The stack's previous revision, or 0. Numbers in between belong to individual services."""
     spec: StackSpec
     owner: str = ""
     note: str = ""

@@ -58,6 +58,8 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """The automatic rollback target: the last revision before this update, skipping any that were
     superseded during their rollout.
     """
+    rollback_revision: int = 0
+    """In the rollback states, the revision that the rollback created."""
     policy: UpdatePolicy
     """The effective update policy, with all defaults resolved."""
     started_at_ns: int

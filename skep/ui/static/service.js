@@ -194,7 +194,7 @@ function revisionRow(ref, revision) {
     el("td", {}, `${age(revision.created)} ago`),
     el("td", {}, revision.image),
     el("td", {}, revision.what),
-    el("td", {}, revision.number > 1 ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
+    el("td", {}, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
   );
 }
 

@@ -92,7 +92,7 @@ class StackRollbackChecker:
         """Check that every updated service that is not retained gets its previous spec back."""
         stacks = (change.old for change in changes if isinstance(change.old, Stack))
         old = next((stack for stack in stacks if stack.id == row.stack_id), None)
-        if old is None or old.update is None or old.revision != row.number - 1:
+        if old is None or old.update is None or old.revision != row.predecessor:
             return  # The same command also contains the deploy.
         retained = () if row.partial is None else row.partial.services
         for update in old.update.services:

@@ -199,7 +199,7 @@ class UpdateChecker:
     ) -> bool:
         """Return whether managers may make this status transition automatically."""
         if after.state is UpdateState.ROLLBACK_STARTED and before.state is UpdateState.UPDATING:
-            is_next = new.revision == old.revision + 1 and after.revision == old.revision
+            is_next = new.revision == after.rollback_revision and after.revision == old.revision
             return is_next and after.base_revision == before.base_revision
         is_same = (
             new.spec == old.spec

@@ -170,7 +170,7 @@ def is_as_acknowledged(
     abandoned = next((row for row in revisions if row.number == status.revision), None)
     base = next((row for row in revisions if row.number == status.base_revision), None)
     return (
-        service.revision == status.revision + 1
+        service.revision == status.rollback_revision
         and abandoned is not None
         and abandoned.spec == spec
         and base is not None

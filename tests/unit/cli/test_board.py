@@ -105,6 +105,7 @@ UPDATE = UpdateStatus(
 ROLLED_BACK = replace(
     UPDATE,
     state=UpdateState.ROLLBACK_COMPLETED,
+    rollback_revision=UPDATE.revision + 1,
     reason="exit 1",
 )
 BACK_BY_HAND = replace(ROLLED_BACK, is_requested=True)

@@ -163,6 +163,7 @@ def test_rolled_back_service_is_reported_only_if_it_differs_from_the_stack() -> 
         state=UpdateState.ROLLBACK_COMPLETED,
         revision=2,
         base_revision=1,
+        rollback_revision=3,
         policy=WEB.service.spec.update,
         started_at_ns=1,
     )

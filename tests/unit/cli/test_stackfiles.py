@@ -394,21 +394,27 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert shell.skep("stack show shop --revision 1") == 0
     assert "command: [tick]" in shell.out or "- tick" in shell.out
     assert shell.skep("stack rollback shop -d") == 0, shell.err
-    assert "rolling back shop as revision 3" in shell.err
+    assert "rolling back shop as revision 4" in shell.err
     assert "removed shop_extra" in shell.err
-    assert shell.rows("stack history shop")[0]["revision"] == 3
+    assert shell.rows("stack history shop")[0]["revision"] == 4
     assert shell.skep("stack rollback shop --to 9") == 1
-    assert "revision 9 of stack 'shop' not found; available revisions: 3, 2, 1" in shell.err
+    assert "revision 9 of stack 'shop' not found; available revisions: 4, 2, 1" in shell.err
 
 
 def test_rollback_is_suggested_only_if_the_deploy_changed_something(shell: Shell) -> None:
     line = f"stack deploy --timeout 5s -c {shell.file(STACK)}"
     suggestion = "skep stack rollback shop --to 1"
+    assert shell.skep(line) == 0, shell.err
     shell.cluster.agents.script(None, Hold())
-    assert shell.skep(line) == 3
-    assert "stack rollback" not in shell.err
     shell.file(STACK.replace("tick", "tock"))
     assert shell.skep(line) == 3
     assert suggestion in shell.err
     assert shell.skep(line) == 3
     assert suggestion not in shell.err
+
+
+def test_revision_that_never_completed_is_not_suggested(shell: Shell) -> None:
+    shell.cluster.agents.script(None, Hold())
+    for text in (STACK, STACK.replace("tick", "tock")):
+        assert shell.skep(f"stack deploy --timeout 5s -c {shell.file(text)}") == 3
+        assert "stack rollback" not in shell.err

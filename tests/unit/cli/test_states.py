@@ -179,6 +179,7 @@ def updated(state: UpdateState, revision: int = 1) -> Service:
         state=state,
         revision=1,
         base_revision=1,
+        rollback_revision=2,
         policy=UpdatePolicy(),
         started_at_ns=1,
         reason="why",

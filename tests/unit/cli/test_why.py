@@ -569,6 +569,7 @@ UPDATING = UpdateStatus(
     state=UpdateState.UPDATING,
     revision=4,
     base_revision=3,
+    rollback_revision=5,
     policy=POLICY,
     started_at_ns=NOW - 30 * S,
 )

@@ -16,6 +16,7 @@ from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.runs import mark_runs_replaced
 from skep.manager.orchestration.services.stopped import as_started, as_stopped
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data
@@ -110,11 +111,11 @@ def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServices
         names += needs.pop(name, [])
     required = set(names)
     named = {service.name for service in services if request.services}
-    changed = []
+    changed, number = [], next_stack_number(tx, stack)
     for service in (row for row in _services_of(tx, stack) if row.name in required):
         state = _exit_state(tx, service)
         if state is TaskState.FAILED or (state is TaskState.COMPLETE and service.name in named):
-            changed.append(_as_restarted(tx, service))
+            changed.append(_as_restarted(tx, service, number))
         elif service.is_stopped:
             changed.append(as_started(service, tx.now_ns))
     for service in changed:
@@ -136,7 +137,7 @@ def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServic
     dependents = {
         item.service for item in stack.spec.dependencies if item.is_restarted and item.on in names
     }
-    changed = []
+    changed, number = [], next_stack_number(tx, stack)
     for service in _services_of(tx, stack):
         is_named = bool(request.services) and service.name in names
         if service.name not in names and (service.name not in dependents or service.is_stopped):
@@ -144,17 +145,17 @@ def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServic
         if service.spec.mode.is_job or (not is_named and _has_run_once(tx, service)):
             restarted = as_started(service, tx.now_ns)
         else:
-            restarted = _as_restarted(tx, service)
+            restarted = _as_restarted(tx, service, number)
         if restarted is not service:
             tx.update(restarted)
             changed.append(restarted)
     return _respond(changed, services)
 
 
-def _as_restarted(tx: Transaction, service: Service) -> Service:
-    """Return the service with a revision that replaces its tasks, queued for its turn."""
+def _as_restarted(tx: Transaction, service: Service, number: int) -> Service:
+    """Return the service with revision `number`, which replaces its tasks, queued for its turn."""
     spec = with_value(service.spec, "task.force_update", service.spec.task.force_update + 1)
-    return replace(revisions.change(tx, service, spec), queued_at_ns=tx.now_ns)
+    return replace(revisions.change(tx, service, spec, release=number), queued_at_ns=tx.now_ns)
 
 
 def _exit_state(tx: Transaction, service: Service) -> TaskState | None:

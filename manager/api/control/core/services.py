@@ -90,8 +90,8 @@ def create_service(
     spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
-    stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
-    created = add_service(tx, spec, new_id, stack_id, "spec")
+    stack_id, release = write_spec(tx, request.stack, spec, new_id) if request.stack else (None, 0)
+    created = add_service(tx, spec, new_id, stack_id, "spec", release=release)
     created = _check_neighbors(tx, created, None)
     return with_storage_notes(tx, _adopt_volumes(tx, created, survey, new_id))
 
@@ -120,10 +120,11 @@ def update_service(
     spec = _with_fencing(tx, spec, service.spec)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
+    release = 0
     if request.stack:
-        write_spec(tx, request.stack, spec, new_id)
+        _, release = write_spec(tx, request.stack, spec, new_id)
         service = find(tx, Service, service.id)
-    changed = change_service(tx, service, spec)
+    changed = change_service(tx, service, spec, release=release)
     check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
     changed = _check_neighbors(tx, changed, service.spec)
@@ -265,29 +266,37 @@ def _find_regular_task(tx: Transaction, ref: str) -> Task:
     return task
 
 
-def add_service(
-    tx: Transaction, spec: ServiceSpec, new_id: NewId, stack_id: StackId | None, field: str
+def add_service(  # noqa: PLR0913 - independent options
+    tx: Transaction,
+    spec: ServiceSpec,
+    new_id: NewId,
+    stack_id: StackId | None,
+    field: str,
+    *,
+    release: int = 0,
 ) -> Service:
-    """Store a new service and its first revision."""
+    """Store a new service and its first revision. For `release`, see `change_service`."""
     check_name_free(tx, Service, spec.name, field)
     service = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack_id)
     check_writers(tx, service, spec, field)
-    revisions.create(tx, service)
-    return service
+    number = revisions.create(tx, service, release).revision
+    return replace(service, revision=number, task_revision=number)
 
 
-def change_service(
+def change_service(  # noqa: PLR0913 - independent options
     tx: Transaction,
     service: Service,
     spec: ServiceSpec,
     field: str = "spec",
     *,
     start_run: bool = True,
+    release: int = 0,
 ) -> Service:
     """Store a new spec for a service.
 
     An identical spec changes nothing, except that it resumes a paused update. For a job,
-    `start_run` also starts a run. It is false for a rollback.
+    `start_run` also starts a run. It is false for a rollback. `release` is the number of the stack
+    revision that the change applies, if any.
 
     Raises:
         CallError: The service is being removed, or the spec changes its mode.
@@ -302,7 +311,9 @@ def change_service(
             f"{field}.mode",
         )
     check_writers(tx, service, spec, field)
-    changed = revisions.change(tx, service, spec, start_run=start_run, is_rollback=not start_run)
+    changed = revisions.change(
+        tx, service, spec, start_run=start_run, is_rollback=not start_run, release=release
+    )
     check_release(tx, service, changed, field)
     return changed
 

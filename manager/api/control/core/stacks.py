@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from skep.domain.base import StackId, replace
 from skep.domain.checks.service import check_stack
 from skep.domain.fencing import with_default_fencing
@@ -18,6 +20,7 @@ from skep.domain.releases import (
     with_preserved_fields,
     with_releases_of,
 )
+from skep.domain.revisions import is_same_release
 from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -35,6 +38,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images
 from skep.manager.orchestration.services.canary_status import revision_to_restore
+from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
@@ -126,7 +130,7 @@ def deploy_stack(
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     handovers = _plan_handovers(tx, old, request, removed)
     is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
-    stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
+    stack = _write_stack(tx, old, request, new_id, written=written.values(), is_checked=is_checked)
     is_changed = stack is not old
     if old is not None and request.rollback:
         _mark_abandoned_images(tx, old, request.spec)
@@ -289,7 +293,9 @@ class _ServiceWriter:
         elif service is None and self._is_rollback and spec.mode.is_job:
             self.retained_jobs.append(spec.name)
         elif service is None:
-            add_service(self._tx, spec, self._new_id, self._stack.id, field)
+            add_service(
+                self._tx, spec, self._new_id, self._stack.id, field, release=self._stack.revision
+            )
             self.before[spec.name] = None
             self.created.append(spec.name)
         else:
@@ -302,7 +308,9 @@ class _ServiceWriter:
                 ScaledDown(name=spec.name, before=service.spec.replicas, after=spec.replicas)
             )
         is_run = not self._is_rollback
-        changed = change_service(self._tx, service, spec, field, start_run=is_run)
+        changed = change_service(
+            self._tx, service, spec, field, start_run=is_run, release=self._stack.revision
+        )
         if not is_run and changed is not service and spec.mode.is_job:
             self.retained_jobs.append(spec.name)
         if is_run and changed is service:
@@ -417,12 +425,29 @@ def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
     ]
 
 
-def _write_stack(
+def _has_diverged(
+    tx: Transaction, stack: Stack, specs: Iterable[ServiceSpec], *, is_rollback: bool
+) -> bool:
+    """Return whether deploying a stack's current spec again would change or recreate a service.
+
+    Services that the stack's update has not reached yet do not count.
+    """
+    changes = () if stack.update is None else stack.update.services
+    waiting = {change.name for change in changes if change.is_waiting}
+    services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
+    return any(
+        not (is_same_release(row.spec, spec) if row else is_rollback and spec.mode.is_job)
+        for spec, row in services
+    )
+
+
+def _write_stack(  # noqa: PLR0913 - independent inputs
     tx: Transaction,
     old: Stack | None,
     request: DeployStackRequest,
     new_id: NewId,
     *,
+    written: Iterable[ServiceSpec],
     is_checked: bool,
 ) -> Stack:
     if old is None:
@@ -430,11 +455,12 @@ def _write_stack(
         tx.create(stack)
         add_revision(tx, stack, is_checked=is_checked, request=request)
         return stack
-    if _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec):
+    is_same = _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
+    if is_same and not _has_diverged(tx, old, written, is_rollback=request.rollback):
         return old
     history = revisions_of(tx, old)
     old = docker_stacks.with_completion(tx, old)
-    stack = replace(old, spec=request.spec, revision=old.revision + 1, watch=None)
+    stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old), watch=None)
     tx.update(stack)
     restored = next((row for row in history if row.number == request.rollback_to), None)
     note = "" if restored is None else f"rollback to {restored.number}"

@@ -41,7 +41,7 @@ def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotat
         return Annotation(at_s=at_s, kind=what, text=text, service=new.name, revision=revision)
 
     if old is None:
-        return mark(RELEASE, "revision 1", 1)
+        return mark(RELEASE, f"revision {new.revision}", new.revision)
     if new.task_revision != old.task_revision:
         update, text = new.update, f"revision {new.revision}"
         if update is not None and update.state.is_rollback:

@@ -15,9 +15,9 @@ from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.orchestration.services.revisions import derive_principal, limit_by_stack_revision
 
-REVISION_HISTORY_LIMIT = 10
 # Maximum length of a message or a failure reason, in characters.
 TEXT_LIMIT = 500
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
@@ -56,6 +56,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             id=stack_revision_id(stack.id, stack.revision),
             stack_id=stack.id,
             number=stack.revision,
+            predecessor=max((row.number for row in revisions_of(tx, stack)), default=0),
             spec=stack.spec,
             note=note,
             partial=partial,
@@ -111,8 +112,5 @@ def _find_deployers(tx: Transaction, stack: Stack) -> Iterator[ServicePrincipal]
 
 def revisions_of(view: View, stack: Stack) -> list[StackRevision]:
     """Return the stored revisions of a stack, newest first."""
-    # At most one revision is pruned at a time.
-    oldest = max(0, stack.revision - REVISION_HISTORY_LIMIT - 1)
-    numbers = dict.fromkeys((*range(stack.revision, oldest, -1), stack.complete_revision))
-    rows = (view.get(StackRevision, stack_revision_id(stack.id, number)) for number in numbers)
-    return [row for row in rows if row is not None]
+    rows = (row for row in view.all(StackRevision) if row.stack_id == stack.id)
+    return sorted(rows, key=lambda row: row.number, reverse=True)

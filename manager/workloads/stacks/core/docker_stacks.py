@@ -25,6 +25,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import is_same_version
+from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     record_failure,
@@ -56,7 +57,9 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
             networks=tuple(row.spec for row in networks),
             preserve_replicas=tuple(row.name for row in services),
         )
-        stack = Stack(id=StackId(new_id()), name=name, spec=spec)
+        # The stack continues the numbers that its services have used so far.
+        number = max((row.revision for row in services), default=1)
+        stack = Stack(id=StackId(new_id()), name=name, spec=spec, revision=number)
         tx.create(stack)
         add_revision(tx, stack, NOTE, is_from_docker_api=True)
     for row in (*services, *networks):
@@ -107,8 +110,11 @@ def find_failure(view: View, stack: Stack) -> Text:
     return ""
 
 
-def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> StackId:
+def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> tuple[StackId, int]:
     """Update a stack's spec before one of its services is created or updated.
+
+    Returns:
+        The stack's ID, and the number of the revision that records the change, or 0 if none does.
 
     Raises:
         Rejected: The stack name is invalid.
@@ -122,8 +128,7 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
         add_revision(tx, stack, NOTE, is_from_docker_api=True)
     if stack.is_removing:
         raise failed_precondition(f"stack {name!r} is still being removed; try again shortly")
-    _change(tx, stack, spec.name, spec)
-    return stack.id
+    return stack.id, _change(tx, stack, spec.name, spec)
 
 
 def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) -> None:
@@ -148,8 +153,12 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     tx.remove(Stack, stack.id)
 
 
-def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) -> None:
-    """Update a service's spec in the stack, or remove it if `spec` is None."""
+def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) -> int:
+    """Update a service's spec in the stack, or remove it if `spec` is None.
+
+    Returns:
+        The number of the revision that records the change, or 0 if none does.
+    """
     old = _spec_of(stack, name)
     if old is None or spec is None:
         is_same = old is spec
@@ -157,7 +166,7 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         # Scaling can be frequent and does not create a revision.
         is_same = replace(old, replicas=spec.replicas) == spec
     if is_same or (stack.update is not None and stack.update.state.is_active):
-        return
+        return 0
     services = [item for item in stack.spec.services if item.name != name]
     preserve_replicas = tuple(item for item in stack.spec.preserve_replicas if item != name)
     if spec is not None:
@@ -175,14 +184,16 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         preserve_replicas=preserve_replicas,
     )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    if current is not None and _is_open(tx, current, name):
+    number = next_stack_number(tx, stack)
+    if current is not None and number == current.number + 1 and _is_open(tx, current, name):
         tx.update(replace(stack, spec=new_spec, update=None))
         tx.update(replace(current, spec=new_spec))
-        return
+        return current.number
     stack = with_completion(tx, stack)
-    stack = replace(stack, spec=new_spec, update=None, watch=None, revision=stack.revision + 1)
+    stack = replace(stack, spec=new_spec, update=None, watch=None, revision=number)
     tx.update(stack)
     add_revision(tx, stack, NOTE, is_from_docker_api=True)
+    return number
 
 
 def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
@@ -193,7 +204,7 @@ def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
     is_recent = tx.now_ns - (current.updated_at_ns or tx.now_ns) < SAME_DEPLOY_NS
     if not (current.is_from_docker_api and is_recent):
         return False
-    before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.number - 1))
+    before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.predecessor))
     return _spec_of(current, name) == (None if before is None else _spec_of(before, name))
 
 

@@ -49,11 +49,13 @@ def apply_change(
 ) -> str:
     """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
     service = tx.named(Service, change.name)
+    is_deploy = stack.update is None or not stack.update.is_restart
+    release = stack.revision if is_deploy else 0
     if change.is_restarted:
         if service is not None and not service.is_removing:
             task = service.spec.task
             task = replace(task, force_update=task.force_update + 1)
-            revisions.change(tx, service, replace(service.spec, task=task))
+            revisions.change(tx, service, replace(service.spec, task=task), release=release)
         return ""
     spec = specs[change.name]
     if service is not None:
@@ -66,15 +68,15 @@ def apply_change(
         new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
         if problem := find_second_instance(tx, new, None):
             return problem
-        revisions.create(tx, new)
+        revisions.create(tx, new, release)
     elif service.is_removing:
         return "it is being removed"
     else:
-        return _change_service(tx, service, spec)
+        return _change_service(tx, service, spec, release)
     return ""
 
 
-def _change_service(tx: Transaction, service: Service, spec: ServiceSpec) -> str:
+def _change_service(tx: Transaction, service: Service, spec: ServiceSpec, release: int) -> str:
     """Apply a spec, unless its release has become unsafe since it was submitted."""
     if problem := find_writer_problem(tx, service, spec):
         return problem
@@ -88,7 +90,7 @@ def _change_service(tx: Transaction, service: Service, spec: ServiceSpec) -> str
             return error.message
         except Rejected as error:
             return str(error)
-    revisions.change(tx, service, spec)
+    revisions.change(tx, service, spec, release=release)
     return ""
 
 

@@ -16,6 +16,10 @@ from skep.explain.stacks import failure
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.orchestration.services import failed_images, revisions
+from skep.manager.orchestration.services.numbering import (
+    automatic_rollback_number,
+    find_revision_after,
+)
 from skep.manager.orchestration.services.scaling import scale
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import collect_files
@@ -76,6 +80,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         _record_partial(tx, stack, partial)
         return
     message = _describe_rollback(update)
+    number = automatic_rollback_number(tx, stack, update)
     counts = _find_counts_to_restore(tx, stack, update)
     update = _keep_recreated(tx, update, plan)
     created = {change.name for change in update.services if change.before is None}
@@ -83,9 +88,9 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
     serving = handover_plan.plan_rollback(tx, stack, plan.spec, dropped)
     # Waiting services may have been changed by an earlier update that this one superseded.
     rolled_back = (
-        _retain(tx, change, plan.retained[change.name], name, message)
+        _retain(tx, change, plan.retained[change.name], name, message, number)
         if change.name in plan.retained
-        else _roll_back_service(tx, change, name, message)
+        else _roll_back_service(tx, change, name, message, number)
         for change in update.services
         if change.name not in serving
     )
@@ -111,7 +116,7 @@ def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: Sta
         partial=partial,
         removed_writers=(),
     )
-    stack = replace(stack, spec=plan.spec, revision=stack.revision + 1, update=update)
+    stack = replace(stack, spec=plan.spec, revision=number, update=update)
     if partial is not None:
         # A deploy that interrupts this rollback must not fall back to the previous base either.
         stack = replace(stack, complete_revision=stack.revision)
@@ -178,8 +183,13 @@ def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> 
         tx.update(replace(row, partial=partial))
 
 
-def _retain(
-    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, reason: Text
+def _retain(  # noqa: PLR0913 - passed on to `_roll_back_service`
+    tx: Transaction,
+    change: ServiceChange,
+    retained: Revision,
+    failed: str,
+    reason: Text,
+    release: int,
 ) -> ServiceChange | None:
     """Keep a service on the `retained` revision, reverting any later version that never started.
 
@@ -189,18 +199,21 @@ def _retain(
     service = tx.named(Service, change.name)
     assert service is not None, change
     if retained.number != service.revision:
-        return _roll_back_service(tx, replace(change, before=retained.number), failed, reason)
+        return _roll_back_service(
+            tx, replace(change, before=retained.number), failed, reason, release
+        )
     if change.name == failed:
         return None
     return replace(change, is_waiting=False, is_retained=True, message="")
 
 
 def _roll_back_service(
-    tx: Transaction, change: ServiceChange, failed: str, reason: Text
+    tx: Transaction, change: ServiceChange, failed: str, reason: Text, release: int
 ) -> ServiceChange | None:
     """Roll one service back to its spec from before the update.
 
-    `failed` names the service that caused the rollback, which may be this one.
+    `failed` names the service that caused the rollback, which may be this one. `release` is the
+    number of the rollback's stack revision.
 
     Returns:
         The change that the rollback must wait for, if any.
@@ -219,10 +232,10 @@ def _roll_back_service(
         return None
     row = tx.get(Revision, revision_id(service.id, change.before))
     if row is not None and row.spec != service.spec:
-        since = tx.get(Revision, revision_id(service.id, change.before + 1))
+        since = find_revision_after(tx, service, change.before)
         if revisions.needs_new_tasks(row.spec, service.spec):
             cancel_unstarted(tx, service)
-        revisions.roll_back(tx, service, row, reason, automatic=True, since=since)
+        revisions.roll_back(tx, service, row, reason, automatic=True, since=since, release=release)
     elif service.job is not None:
         return None  # Only its run failed.
     return replace(change, is_waiting=False, since_ns=tx.now_ns, message="")

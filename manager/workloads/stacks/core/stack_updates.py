@@ -23,6 +23,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images, revisions
 from skep.manager.orchestration.services.canary_status import revision_to_restore
+from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.resources.core.files import collect_files
 from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
@@ -151,7 +152,7 @@ def _find_restorable(
             return False
         # A service keeps only its latest revisions, which may no longer include the stack's. A
         # revision that is not checked was recorded from services that Docker clients deployed.
-        is_history_whole = len(tuple(view.revisions_of(service.id))) == service.revision
+        is_history_whole = len(tuple(view.revisions_of(service.id))) < REVISION_HISTORY_LIMIT
         return base.is_checked or not (spec.mode.is_job or is_history_whole)
 
     services = filter(None, (view.named(Service, name) for name in removed if name in specs))

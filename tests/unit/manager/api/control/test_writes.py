@@ -349,7 +349,7 @@ def test_forced_update_is_not_repeated_by_later_updates() -> None:
     assert store.update(spec_with(force_update=1)).task_revision == 2
     assert store.deploy(service_spec()).unchanged == ("web",)
     assert store.update(service_spec(replicas=2)).task_revision == 2
-    assert store.update(spec_with(force_update=2)).task_revision == 3
+    assert store.update(spec_with(force_update=2)).task_revision == 4
 
 
 BAD_STACKS: list[tuple[ServiceSpec, str]] = [

@@ -267,6 +267,7 @@ def test_manual_rollback_swaps_current_and_previous_spec() -> None:
         state=UpdateState.ROLLBACK_STARTED,
         revision=2,
         base_revision=1,
+        rollback_revision=3,
         # The rollback policy of the abandoned spec, with defaults filled in.
         policy=UpdatePolicy(
             parallelism=3, failure_action=FailureAction.PAUSE, order=UpdateOrder.STOP_FIRST

@@ -33,6 +33,8 @@ from tests.unit.manager.build import task
 from tests.unit.manager.states import make_mount, make_volume
 
 NAME = "shop_app"
+# The stack already has a revision without this service.
+FIRST = 2
 DATA = (replace(make_mount("shop_data"), is_read_only=True),)
 HOST = (Mount(kind=MountKind.BIND, source="/srv/canary", target="/host", is_read_only=True),)
 # The deployer's spec, the admin's next spec, and why the former must not return.
@@ -76,14 +78,14 @@ def prepare(case: str, *, is_deployers: bool = True) -> World:
     restricted = make_volume("shop_data", stack="shop", restriction=ADMIN_ONLY)
     world.transact(lambda tx: tx.create(restricted))
     service = world.deploy(second) and world.service(NAME)
-    running = replace(task("t1", TaskState.RUNNING), service_id=service.id, revision=2)
+    running = replace(task("t1", TaskState.RUNNING), service_id=service.id, revision=FIRST + 1)
     world.transact(lambda tx: tx.create(running))
     return world
 
 
 def list_requests(restored: ServiceSpec) -> list[tuple[Callable[..., Any], Any]]:
     return [
-        (rollback_service, rollback(1)),
+        (rollback_service, rollback(FIRST)),
         (update_service, update_request(restored)),
         (deploy_stack, deployment("shop", restored, rollback=True)),
     ]
@@ -103,10 +105,10 @@ def test_deployer_can_restore_only_an_admins_revision(case: str) -> None:
 @cases
 def test_admin_who_restores_or_restarts_a_spec_does_not_become_its_author(case: str) -> None:
     world, (first, second, reason) = prepare(case), CASES[case]
-    world.transact(lambda tx: rollback_service(tx, rollback(1)))
+    world.transact(lambda tx: rollback_service(tx, rollback(FIRST)))
     world.update(with_value(first, "task.force_update", 1))
     world.update(second)
-    for number in (3, 4):
+    for number in (FIRST + 2, FIRST + 3):
         with pytest.raises(CallError, match=reason):
             as_anna(world, rollback_service, rollback(number))
 
@@ -144,7 +146,7 @@ def test_ordinary_revision_is_restored_after_its_deployer_was_removed() -> None:
     as_anna(world, deploy_stack, deployment("shop", CASES["port"][0]))
     world.deploy(spec(NAME))
     service = world.service(NAME)
-    first = world.tables.get(Revision, revision_id(service.id, 1))
+    first = world.tables.get(Revision, revision_id(service.id, FIRST))
     assert first is not None
     assert find_rollback_denial(world.tables, service, first) == ""
 

@@ -12,8 +12,8 @@ from skep.manager.api.control.core.stacks import (
     deploy_stack,
     remove_stack,
 )
+from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.resources.core.stack_revisions import (
-    REVISION_HISTORY_LIMIT,
     revisions_of,
 )
 from tests.unit.manager.api.control.memorystore import MemoryStore

@@ -156,7 +156,7 @@ def test_waiting_change_carries_over_only_within_a_revision(revision: int) -> No
 
 @pytest.mark.parametrize(
     ("spec", "is_checked", "service_revision", "is_restorable"),
-    [(DB, False, 1, False), (DB, False, 9, True), (JOB, False, 9, False), (JOB, True, 9, True)],
+    [(DB, False, 1, False), (DB, False, 10, True), (JOB, False, 10, False), (JOB, True, 10, True)],
 )
 def test_pruned_service_is_restored_unchecked_only_if_its_spec_was_authorized(
     spec: ServiceSpec, is_checked: bool, service_revision: int, is_restorable: bool
@@ -167,7 +167,7 @@ def test_pruned_service_is_restored_unchecked_only_if_its_spec_was_authorized(
         stack,
         make_stack_revision(stack, is_checked=is_checked),
         make_service(current, revision=service_revision),
-        make_revision(current, service_revision),
+        *(make_revision(current, number) for number in range(1, service_revision + 1)),
     )
     request = DeployStackRequest(request_id="r", spec=stack.spec)
     update = stack_updates.start_update(tx, stack, {}, ("db",), request)

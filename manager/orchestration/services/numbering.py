@@ -1,0 +1,72 @@
+"""Assigns revision numbers, so that a stack and its services share one sequence.
+
+A change that applies a stack revision has that revision's number, however late it is applied. Any
+other change, such as `service update`, takes the next number of the sequence. A number therefore
+means the same release everywhere, and neither a stack's nor a service's numbers are consecutive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import StackUpdate
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+
+REVISION_HISTORY_LIMIT = 10
+"""The number of revisions that each stack and each service retains, unless it needs more."""
+
+
+def next_stack_number(view: View, stack: Stack) -> int:
+    """Return the first number that neither a stack nor any of its services has used."""
+    used = (service.revision for service in _list_services(view, stack))
+    return max(stack.revision, stack.retired_revision, *used) + 1
+
+
+def next_service_number(view: View, service: Service, current: int, release: int) -> int:
+    """Return the number of a service's next revision.
+
+    Args:
+        view: The cluster state.
+        service: The service.
+        current: The service's revision, or 0 if it is being created.
+        release: The number of the stack revision that the change applies, or 0. A service's numbers
+            only increase, so it does not apply if the service has been changed since.
+    """
+    if release > current:
+        return release
+    stack = view.get(Stack, service.stack_id or "")
+    return current + 1 if stack is None else next_stack_number(view, stack)
+
+
+def automatic_rollback_number(view: View, stack: Stack, update: StackUpdate) -> int:
+    """Return the number of the stack revision that rolls a failed update back.
+
+    The failed service may just have rolled itself back. That is the first step of the same
+    rollback, so the stack takes over its number.
+    """
+    number, failed = next_stack_number(view, stack), view.named(Service, update.failed)
+    if failed is None or failed.stack_id != stack.id:
+        return number
+    is_latest = stack.revision < failed.revision == number - 1
+    return failed.revision if is_latest and failed.requested_revision != failed.revision else number
+
+
+def retire_numbers(tx: Transaction, service: Service) -> None:
+    """Prevent the reuse of the numbers of a service that is being deleted."""
+    stack = tx.get(Stack, service.stack_id or "")
+    if stack is not None and service.revision > max(stack.revision, stack.retired_revision):
+        tx.update(replace(stack, retired_revision=service.revision))
+
+
+def find_revision_after(view: View, service: Service, number: int) -> Revision | None:
+    """Return the revision that replaced revision `number` of a service, if it is retained."""
+    rows = view.revisions_of(service.id)
+    return next((row for row in rows if row.predecessor == number), None)
+
+
+def _list_services(view: View, stack: Stack) -> Iterator[Service]:
+    return (service for service in view.all(Service) if service.stack_id == stack.id)
