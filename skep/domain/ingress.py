@@ -47,6 +47,12 @@ PING_PROBE = ProbeTarget(PING_PORT, "http", "/ping")
 # The path on that entry point that returns the digest of the router's most recently loaded service
 # list.
 APPLIED_PATH = "/applied/"
+PROGRESS_PLUGIN, PROGRESS_LABEL, PROGRESS_HEADER = "skep/progress", "progress", "skep:progress"
+PROGRESS_FLAGS = (
+    f"--experimental.localPlugins.progress.moduleName={PROGRESS_PLUGIN}",
+    f"--metrics.prometheus.headerLabels.{PROGRESS_LABEL}={PROGRESS_HEADER}",
+)
+"""The router's flags for `skep.netproxy.router.core.progress`."""
 SERVICE_METRICS_FLAG = "--metrics.prometheus.addServicesLabels"
 """The router's setting without which requests cannot be counted by revision."""
 

@@ -132,7 +132,8 @@ class RequestCounters:
             log.warning("service=%s metrics=suspended why='too many series in the router'", name)
         self._suspended = suspended
         # A suspended service has no data, which must not be mistaken for having no requests.
-        self._totals.add(scrape, (row for row in services if row.name not in suspended))
+        metered = (row for row in services if row.name not in suspended)
+        self._totals.add(scrape, metered, time.monotonic())
         period_s = min(max(PERIOD_S_PER_SERIES * len(scrape.series), MIN_PERIOD_S), MAX_PERIOD_S)
         self._period_s = period_s if any(row.account for row in services) else MAX_PERIOD_S
 

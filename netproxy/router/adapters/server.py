@@ -25,7 +25,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.counters import RequestCounters
 from skep.netproxy.router.adapters.default_certificate import self_signed
 from skep.netproxy.router.adapters.file import RouterFile, share_with_router
-from skep.netproxy.router.core import headertimeout
+from skep.netproxy.router.core import headertimeout, progress
 from skep.netproxy.router.core.services import (
     API_VERSION,
     LOOPBACK,
@@ -86,6 +86,8 @@ class RouterServer:
         self._changed = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._is_unresponsive = False
+        # A route with a middleware that the router does not have responds with 404.
+        self._has_progress = False
         self._challenges: Mapping[str, str] = {}
         self._challenge_clients: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._servers: list[asyncio.Server] = []
@@ -100,7 +102,7 @@ class RouterServer:
 
     async def start(self) -> None:
         """Write the router's files and start listening. Raises OSError on failure."""
-        for name, text in headertimeout.FILES.items():
+        for name, text in {**headertimeout.FILES, **progress.FILES}.items():
             for parent in reversed(Path(name).parents):
                 (self._directory / parent).mkdir(mode=0o700, exist_ok=True)
                 share_with_router(self._directory / parent, 0o750)
@@ -208,7 +210,12 @@ class RouterServer:
         if not self._is_current:
             router_targets = targets(self._snapshot, self._addressing)
             self._listing = build_listing(
-                router_targets, self._ports, self._challenges, self._listing, self.counters.limiter
+                router_targets,
+                self._ports,
+                self._challenges,
+                self._listing,
+                self.counters.limiter,
+                has_progress=self._has_progress,
             )
             self._is_current = True
         return self._listing
@@ -243,6 +250,8 @@ class RouterServer:
                 return listing.responses[name]
             return b"OK" if name == "/_ping" else self._current().responses.get(name)
 
+        if not self._has_router():
+            self._set_has_progress(False)
         self._routers[reader] = writer
         try:
             await asyncio.gather(_serve(reader, writer, find), self._set_up(reader))
@@ -264,6 +273,13 @@ class RouterServer:
         if self._on_ready is not None and await self._wait_for_routes(router):
             await self._on_ready()
         await self._limit_headers(router)
+        if not router.at_eof():
+            self._set_has_progress(await self._has_applied(progress.PATH))
+
+    def _set_has_progress(self, has_progress: bool) -> None:
+        if has_progress != self._has_progress:
+            self._has_progress = has_progress
+            self._invalidate()
 
     async def _wait_for_routes(self, router: asyncio.StreamReader) -> bool:
         """Wait until a router has its routes, or for a timeout. Return False if it disconnects."""

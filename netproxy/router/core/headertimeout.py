@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 from skep.domain.messages.attach import ROUTER_PLUGIN
 from skep.domain.spec.routing import HTTP, HTTPS
+from skep.netproxy.router.core.plugins import plugin_files
 
 PATH = "/.well-known/skep-header-timeout"
 DONE = 204
@@ -48,26 +49,14 @@ func New(_ context.Context, _ http.Handler, _ *Config, _ string) (http.Handler, 
 	}}), nil
 }}
 """
-_ABOUT = f"""\
-displayName: {_NAME}
-summary: Limits the time for headers, and not for bodies
-type: middleware
-import: {ROUTER_PLUGIN}
-testData: {{}}
-"""
 
-FILES: Mapping[str, str] = {
-    f"plugins-local/src/{ROUTER_PLUGIN}/{name}": text
-    for name, text in (
-        (".traefik.yml", _ABOUT),
-        ("go.mod", f"module {ROUTER_PLUGIN}\n"),
-        (f"{_NAME}.go", _GO),
-    )
-}
+FILES: Mapping[str, str] = plugin_files(
+    ROUTER_PLUGIN, "Limits the time for headers, and not for bodies", _GO
+)
 """The plugin's files, by path relative to Traefik's working directory."""
 
 
-def configuration() -> dict[str, object]:
+def configuration() -> dict[str, dict[str, object]]:
     """Return the Traefik dynamic HTTP configuration that serves the plugin at `PATH`."""
     router = {
         "rule": f"Path(`{PATH}`)",

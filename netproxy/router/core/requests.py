@@ -5,28 +5,34 @@ Unlike the router's counters, these totals do not decrease when it restarts or i
 
 from __future__ import annotations
 
+import math
 import re
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from skep.domain.base import ServiceId
 from skep.domain.claims import qualify_name
 from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.endpoints import ServiceEndpoints
-from skep.domain.messages.history import MEASURES, Subject
+from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES, Subject
 from skep.domain.messages.livemetrics import BucketCounts, RouterCounters, ServiceCounters
 from skep.domain.metric_accounts import interleave
+from skep.domain.rows.analysis import RouteCounts
 from skep.domain.spec import routing
-from skep.netproxy.router.core.scrape import Scrape, list_increases
+from skep.netproxy.router.core.outcomes import Outcome
+from skep.netproxy.router.core.scrape import Increase, Scrape, list_increases
 
 K = TypeVar("K")
+N = TypeVar("N", int, float)
 
 _RULE = re.compile(r"traefik\.http\.routers\.([^.]+)\.rule", re.IGNORECASE)
 _HOST = re.compile(r"Host(?:Regexp)?\(\s*[`'\"]([^`'\"]+)[`'\"]", re.IGNORECASE)
 _ZEROS = (0,) * len(MEASURES[Subject.HOST])
+_NO_OUTCOMES, _NO_LATENCIES = (0,) * len(Outcome), (0,) * (len(LATENCY_BOUNDS_S) + 1)
 # A process's start time is derived from the boot time, which can appear to move by a second.
 _START_TOLERANCE_S = 1.5
+# In the recent counts, the weight of a request decays with this time constant.
+RECENT_S = 120.0
 
 
 class Bucket(NamedTuple):
@@ -56,18 +62,30 @@ class RequestTotals:
         self._routes: frozenset[_Route] = frozenset()
         self._names: dict[ServiceId, str] = {}
         self._accounts: dict[str, str] = {}
-        self._by_service: Counter[ServiceId] = Counter()
+        self._by_service: dict[ServiceId, tuple[int, ...]] = {}
+        self._recent: dict[ServiceId, tuple[float, ...]] = {}
+        self._added_at_s = 0.0
         self._by_protocol: dict[tuple[_Route, str], tuple[int, ...]] = {}
         self._by_bucket: dict[Bucket, tuple[int, ...]] = {}
+        self._outcomes: dict[Bucket, tuple[int, ...]] = {}
+        """The outcomes, and then the histogram of the requests that did not fail."""
         self._reported: frozenset[tuple[Subject, str, str]] = frozenset()
 
-    def add(self, scrape: Scrape, services: Iterable[ServiceEndpoints]) -> None:
-        """Add the requests since the previous scrape, and forget the routes that were removed."""
+    def add(self, scrape: Scrape, services: Iterable[ServiceEndpoints], now_s: float = 0.0) -> None:
+        """Add the requests since the previous scrape, and forget the routes that were removed.
+
+        `now_s` is monotonic time.
+        """
         routes = _routes_by_router(services)
         self._routes = frozenset(routes.values())
         self._names = {route.service_id: route.service_name for route in self._routes}
         self._accounts = {route.service_name: route.account for route in self._routes}
-        self._by_service = Counter({id_: self._by_service[id_] for id_ in self._names})
+        self._by_service = {id_: self._by_service.get(id_, _NO_OUTCOMES) for id_ in self._names}
+        decay, self._added_at_s = math.exp((self._added_at_s - now_s) / RECENT_S), now_s
+        self._recent = {
+            id_: tuple(count * decay for count in self._recent.get(id_, _NO_OUTCOMES))
+            for id_ in self._names
+        }
         self._by_protocol = {
             key: values for key, values in self._by_protocol.items() if key[0] in self._routes
         }
@@ -77,12 +95,14 @@ class RequestTotals:
         if previous and abs(previous.started_at_s - scrape.started_at_s) > _START_TOLERANCE_S:
             previous = None
             self._restarts += 1
-        for router, service, protocol, values in list_increases(previous, scrape):
-            if (route := routes.get(router)) is not None:
-                self._by_service[route.service_id] += values[0]
-                _add(self._by_protocol, (route, protocol), values)
-            elif not router and service in self.buckets:
-                _add(self._by_bucket, self.buckets[service], values)
+        for increase in list_increases(previous, scrape):
+            if (route := routes.get(increase.router)) is not None:
+                _add(self._by_service, route.service_id, increase.outcomes)
+                _add(self._recent, route.service_id, increase.outcomes)
+                _add(self._by_protocol, (route, increase.protocol), increase.values)
+            elif not increase.router and (bucket := self.buckets.get(increase.service)):
+                _add(self._by_bucket, bucket, increase.values)
+                _add(self._outcomes, bucket, (*increase.outcomes, *_judged_latencies(increase)))
 
     def report_history(self) -> list[TrafficCount]:
         """Return the totals for the time-series store, with zeros for routes without requests.
@@ -104,6 +124,7 @@ class RequestTotals:
             for bucket, values in self._by_bucket.items()
             if (bucket.service_id, bucket.revision) in serving
         }
+        self._outcomes = {bucket: self._outcomes[bucket] for bucket in self._by_bucket}
         reported, self._reported = self._reported, frozenset(sums)
         counts = (
             TrafficCount(
@@ -124,25 +145,51 @@ class RequestTotals:
         buckets = {id_: list[BucketCounts]() for id_ in ordered}
         for bucket in sorted({*self.buckets.values(), *self._by_bucket}):
             if bucket.service_id in buckets:
-                requests, errors, *latencies = self._by_bucket.get(bucket, _ZEROS)
-                counts = BucketCounts(
-                    revision=bucket.revision,
-                    bucket=bucket.number,
-                    requests=requests,
-                    errors=errors,
-                    latencies=tuple(latencies),
-                )
-                buckets[bucket.service_id].append(counts)
+                buckets[bucket.service_id].append(self._count_bucket(bucket))
         services = (
-            ServiceCounters(service_id=id_, requests=self._by_service[id_], buckets=tuple(counts))
+            ServiceCounters(
+                service_id=id_,
+                requests=sum(self._by_service[id_]),
+                total=_count_routes(self._by_service[id_]),
+                recent=_count_routes(self._recent[id_]),
+                buckets=tuple(counts),
+            )
             for id_, counts in buckets.items()
         )
         epoch = f"{self._started_at_s}/{self._restarts}"
         return RouterCounters(epoch=epoch, services=tuple(services))
 
+    def _count_bucket(self, bucket: Bucket) -> BucketCounts:
+        counts = self._outcomes.get(bucket, _NO_OUTCOMES + _NO_LATENCIES)
+        return BucketCounts(
+            revision=bucket.revision,
+            bucket=bucket.number,
+            requests=sum(counts[: len(Outcome)]),
+            errors=counts[Outcome.ASSIGNED_ERROR] + counts[Outcome.CHOSEN_ERROR],
+            chosen_errors=counts[Outcome.CHOSEN_ERROR],
+            rejected=counts[Outcome.REJECTED],
+            redirects=counts[Outcome.REDIRECT],
+            unknown=counts[Outcome.UNKNOWN],
+            latencies=counts[len(Outcome) :],
+        )
 
-def _add(totals: dict[K, tuple[int, ...]], key: K, values: tuple[int, ...]) -> None:
-    totals[key] = tuple(a + b for a, b in zip(totals.get(key, _ZEROS), values, strict=True))
+
+def _judged_latencies(increase: Increase) -> tuple[int, ...]:
+    """Return the histogram of a series, unless its requests already count as unsuccessful."""
+    is_served = increase.outcomes[Outcome.SUCCESS] or increase.outcomes[Outcome.REDIRECT]
+    return increase.values[-len(_NO_LATENCIES) :] if is_served else _NO_LATENCIES
+
+
+def _count_routes(outcomes: Sequence[float]) -> RouteCounts:
+    counts = [round(count) for count in outcomes]
+    successes = counts[Outcome.SUCCESS]
+    errors = counts[Outcome.ASSIGNED_ERROR] + counts[Outcome.CHOSEN_ERROR]
+    return RouteCounts(successes=successes, errors=errors, others=sum(counts) - successes - errors)
+
+
+def _add(totals: dict[K, tuple[N, ...]], key: K, values: tuple[N, ...]) -> None:
+    before = totals.get(key)
+    totals[key] = tuple(a + b for a, b in zip(before, values, strict=True)) if before else values
 
 
 def _routes_by_router(services: Iterable[ServiceEndpoints]) -> Mapping[str, _Route]:

@@ -6,14 +6,14 @@ import itertools
 import re
 from typing import NamedTuple
 
+from skep.domain.ingress import PROGRESS_LABEL
 from skep.domain.messages.history import LATENCY_BOUNDS_S
+from skep.netproxy.router.core.outcomes import CLIENT_CLOSED, GRPC, Outcome, classify
 
-HTTP, GRPC = "http", "grpc"
+HTTP = "http"
 GENERATION_MARK = "~"
 """Precedes the number that `skep.netproxy.router.core.series` adds to names to reset series."""
 _GENERATION = re.compile(rf"{GENERATION_MARK}\d+")
-# Traefik's status for a client that left before the response. A hanging task causes no 5xx.
-_CLIENT_CLOSED = "499"
 # The server errors of OpenTelemetry's semantic conventions for gRPC, except UNKNOWN (2). Traefik
 # reports that code for every call with its status in the trailers, which includes all successes.
 _GRPC_ERRORS = frozenset(("4", "12", "13", "14", "15"))
@@ -29,7 +29,11 @@ _COLUMNS = {
     bound: column
     for column, bound in enumerate((*(f"{bound:g}" for bound in LATENCY_BOUNDS_S), "+Inf"), 1)
 }
-_EMPTY = (0,) * (1 + len(_COLUMNS))
+_FIRST_OUTCOME = 1 + len(_COLUMNS)
+_EMPTY = (0,) * (_FIRST_OUTCOME + len(Outcome))
+# Only the request counters have this label, so it is not part of a series' key.
+_PROGRESS = re.compile(rf',{PROGRESS_LABEL}="([^"]*)"')
+_STATUS = re.compile(r'code="([^"]*)".*?,protocol="([^"]*)"(,router=)?')
 
 
 class Scrape(NamedTuple):
@@ -38,7 +42,7 @@ class Scrape(NamedTuple):
     started_at_s: float
     """The Unix time at which the router's process started."""
     series: dict[str, list[int]]
-    """The request count and then the cumulative histogram, keyed by the unparsed labels."""
+    """The request count, the cumulative histogram and the outcomes, by the unparsed labels."""
 
 
 class Increase(NamedTuple):
@@ -50,6 +54,8 @@ class Increase(NamedTuple):
     protocol: str
     values: tuple[int, ...]
     """Counts in the order of `MEASURES[Subject.HOST]`."""
+    outcomes: tuple[int, ...]
+    """The number of requests with each `Outcome`."""
 
 
 class ScrapeParser:
@@ -65,12 +71,22 @@ class ScrapeParser:
         text, _, self._incomplete = f"{self._incomplete}{chunk}".rpartition("\n")
         series = self.scrape.series
         for labels, value in _TOTAL.findall(text):
-            series.setdefault(labels, list(_EMPTY))[0] = int(float(value))
+            counts = series.setdefault(_PROGRESS.sub("", labels), list(_EMPTY))
+            for column in (0, _FIRST_OUTCOME + _classify(labels)):
+                counts[column] += int(float(value))
         for labels, bound, value in _HISTOGRAM.findall(text):
             if bound in _COLUMNS:
                 series.setdefault(labels, list(_EMPTY))[_COLUMNS[bound]] = int(float(value))
         if started := _STARTED.search(text):
             self.scrape = Scrape(float(started[1]), series)
+
+
+def _classify(labels: str) -> Outcome:
+    if (status := _STATUS.search(labels)) is None:
+        return Outcome.UNKNOWN
+    code, protocol, is_router = status.groups()
+    progress = _PROGRESS.search(labels)
+    return classify(protocol, code, None if is_router else progress[1] if progress else "")
 
 
 def strip_generation(name: str) -> str:
@@ -90,7 +106,8 @@ def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
         if counts == before:
             continue
         added = [b - a for a, b in zip(before, counts, strict=True)]
-        requests, *cumulative = added if min(added) >= 0 else counts
+        added = added if min(added) >= 0 else counts
+        (requests, *cumulative), outcomes = added[:_FIRST_OUTCOME], tuple(added[_FIRST_OUTCOME:])
         labels = dict(_LABEL.findall(key))
         protocol = labels.get("protocol", HTTP)
         errors = requests if is_error(protocol, labels.get("code", "")) else 0
@@ -103,7 +120,8 @@ def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
             strip_generation(labels.get(name, "").partition("@")[0])
             for name in ("router", "service")
         )
-        increases.append(Increase(router, service, protocol, (requests, errors, *latencies)))
+        values = (requests, errors, *latencies)
+        increases.append(Increase(router, service, protocol, values, outcomes))
     return increases
 
 
@@ -111,4 +129,4 @@ def is_error(protocol: str, code: str) -> bool:
     """Return whether Traefik's `protocol` and `code` labels indicate a failure of the server."""
     if len(code) == 3 and code.startswith("5"):
         return True
-    return code in _GRPC_ERRORS if protocol == GRPC else (protocol, code) == (HTTP, _CLIENT_CLOSED)
+    return code in _GRPC_ERRORS if protocol == GRPC else (protocol, code) == (HTTP, CLIENT_CLOSED)

@@ -21,10 +21,10 @@ from skep.domain.spec.routing import HTTP, HTTPS, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.holding import HOLDER_HOST, HeldService
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
-from skep.netproxy.router.core import headertimeout
+from skep.netproxy.router.core import headertimeout, progress
 from skep.netproxy.router.core.requests import Bucket
 from skep.netproxy.router.core.series import Name, SeriesLimiter
-from skep.netproxy.router.core.split import Splitter, pin_cookie_names
+from skep.netproxy.router.core.split import Splitter, pin_cookie_names, track_progress
 
 API_VERSION = "1.44"
 CHALLENGES = "/.well-known/acme-challenge/"
@@ -79,16 +79,18 @@ class Listing(NamedTuple):
 NO_LISTING = Listing()
 
 
-def build_listing(
+def build_listing(  # noqa: PLR0913 - independent inputs
     targets: Iterable[Target],
     own_ports: LocalPorts,
     challenges: Iterable[str] = (),
     before: Listing = NO_LISTING,
     limiter: SeriesLimiter | None = None,
+    *,
+    has_progress: bool = False,
 ) -> Listing:
     """Build the Docker API responses for the targets and ACME challenge tokens.
 
-    Returns `before` if nothing has changed.
+    Returns `before` if nothing has changed. `has_progress` means that the router has that plugin.
     """
     listed: list[dict[str, Any]] = []
     targets, limiter = tuple(targets), limiter or SeriesLimiter()
@@ -112,6 +114,8 @@ def build_listing(
             listed += _split_service(target, labels, splitters[service.name], own_ports.closed)
         else:
             listed += _plain_service(target, labels, own_ports.closed)
+    for entry in listed if splitters and has_progress else ():
+        entry["Spec"]["Labels"] |= track_progress(entry["Spec"]["Labels"])
     ids = frozenset(entry["ID"] for entry in listed)
     if purged := limiter.list_purged(services):
         listed.append(_service(_PURGED, _PURGED, _define(purged, own_ports.closed), LOOPBACK))
@@ -219,7 +223,7 @@ def certificates_file(
     Args:
         certificates: Pairs of certificate chain and private key, in PEM format.
         default: The certificate for hostnames that have none.
-        has_plugin: Whether Traefik was started with the `headertimeout` plugin.
+        has_plugin: Whether Traefik was started with Skep's plugins.
     """
     tls: dict[str, Any] = {"options": {"default": {"minVersion": "VersionTLS12"}}}
     if entries := [{"certFile": chain, "keyFile": key} for chain, key in certificates]:
@@ -229,7 +233,8 @@ def certificates_file(
         tls["stores"] = {"default": {"defaultCertificate": default_entry}}
     file = {"tls": tls}
     if has_plugin:
-        file["http"] = headertimeout.configuration()
+        first, second = headertimeout.configuration(), progress.configuration()
+        file["http"] = {section: first[section] | second[section] for section in first}
     return _encoded(file)
 
 

@@ -19,6 +19,7 @@ from skep.domain.base import Pairs, ServiceId, pairs
 from skep.domain.messages.endpoints import TrafficSplit
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import TEST_ROUTER_SUFFIX
+from skep.netproxy.router.core import progress
 from skep.netproxy.router.core.requests import Bucket
 from skep.netproxy.router.core.scrape import strip_generation
 
@@ -98,10 +99,24 @@ def define_parents(parents: Iterable[str]) -> dict[str, object]:
         name = parent.removesuffix(PARENT_SUFFIX)
         children = [{"name": f"{_bucket_name(name, n)}@swarm", "weight": 1} for n in range(BUCKETS)]
         digest = hashlib.sha256(strip_generation(name).encode()).hexdigest()
-        cookie = {"name": f"skep_{digest[:8]}", "httpOnly": True}
+        cookie = {"name": f"{progress.COOKIE_PREFIX}{digest[:8]}", "httpOnly": True}
         services[parent] = {"weighted": {"services": children, "sticky": {"cookie": cookie}}}
         services[f"{name}{_TWIN_SUFFIX}"] = {"weighted": {"services": children}}
     return services
+
+
+def track_progress(labels: Labels) -> dict[str, str]:
+    """Return labels that add the `progress` plugin to the routers that divide requests.
+
+    It must be the last middleware, because others replace the request's headers.
+    """
+    names = (
+        f"{label.removesuffix('service')}middlewares"
+        for label, value in labels.items()
+        if label.startswith(_ROUTERS) and label.endswith(".service")
+        if value.endswith(f"{PARENT_SUFFIX}@file")
+    )
+    return {name: ",".join(filter(None, (labels.get(name), progress.MIDDLEWARE))) for name in names}
 
 
 def pin_cookie_names(labels: Labels) -> dict[str, str]:

@@ -141,6 +141,7 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
         "--serversTransport.forwardingTimeouts.dialTimeout=2s",
         # Loaded from the working directory. See `skep.netproxy.router.core.headertimeout`.
         f"--experimental.localPlugins.{ROUTER_PLUGIN.rpartition('/')[2]}.moduleName={ROUTER_PLUGIN}",
+        *ingress.PROGRESS_FLAGS,
         "--log.noColor=true",
         "--global.checkNewVersion=false",
         "--global.sendAnonymousUsage=false",

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from skep.domain.base import ServiceId, Struct, TaskId
 from skep.domain.principal import Principal
+from skep.domain.rows.analysis import RouteCounts
 
 
 class MetricsRequest(Struct, frozen=True, kw_only=True):
@@ -37,10 +38,23 @@ class BucketCounts(Struct, frozen=True, kw_only=True):
     bucket: int
     requests: int = 0
     errors: int = 0
+    """Refused connections, and complete requests that got a server error or that hung."""
     latencies: tuple[int, ...] = ()
-    """The number of plain HTTP requests for each of `LATENCY_BOUNDS_S`, and then of slower
-    requests. Each request counts once.
+    """The number of successful or redirected plain HTTP requests for each of `LATENCY_BOUNDS_S`,
+    and then of slower requests. Each request counts once.
     """
+    chosen_errors: int = 0
+    """The part of `errors` for which the client chose the bucket, by sending its cookie."""
+    rejected: int = 0
+    """Failures that any client can cause: 4xx responses, disconnects and incomplete uploads."""
+    redirects: int = 0
+    unknown: int = 0
+    """Requests of which the router cannot tell the result, such as most gRPC calls."""
+
+    @property
+    def successes(self) -> int:
+        """The requests with a status of 2xx or 304, and the accepted WebSockets."""
+        return self.requests - self.errors - self.rejected - self.redirects - self.unknown
 
 
 class ServiceCounters(Struct, frozen=True, kw_only=True):
@@ -51,6 +65,10 @@ class ServiceCounters(Struct, frozen=True, kw_only=True):
     """Client requests of all protocols. Retries do not count."""
     buckets: tuple[BucketCounts, ...] = ()
     """Empty unless the service's traffic is split between two revisions."""
+    total: RouteCounts = RouteCounts()
+    """What the clients of `requests` saw."""
+    recent: RouteCounts = RouteCounts()
+    """The part of `total` from about the last two minutes. It is not cumulative."""
 
 
 class RouterCounters(Struct, frozen=True, kw_only=True):

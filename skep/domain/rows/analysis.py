@@ -5,6 +5,29 @@ from __future__ import annotations
 from skep.domain.base import Struct
 
 
+class RouteCounts(Struct, frozen=True, kw_only=True):
+    """The results of requests to routes, as clients saw them."""
+
+    successes: int = 0
+    errors: int = 0
+    """Responses with a server error."""
+    others: int = 0
+    """Redirects, 4xx responses, disconnects, and requests with an unknown result."""
+
+    @property
+    def requests(self) -> int:
+        """The number of all requests."""
+        return self.successes + self.errors + self.others
+
+    def add(self, other: RouteCounts, sign: int = 1) -> RouteCounts:
+        """Return the sum of both counts, or their difference if `sign` is -1."""
+        return RouteCounts(
+            successes=self.successes + sign * other.successes,
+            errors=self.errors + sign * other.errors,
+            others=self.others + sign * other.others,
+        )
+
+
 class RevisionTally(Struct, frozen=True, kw_only=True):
     """The requests that one revision has completed since the canary first received traffic."""
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+import re
 
 import pytest
 
 from skep.domain.base import ServiceId
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES
-from skep.netproxy.router.core.requests import Bucket, RequestTotals
+from skep.domain.rows.analysis import RouteCounts
+from skep.netproxy.router.core.requests import RECENT_S, Bucket, RequestTotals
 from skep.netproxy.router.core.scrape import Scrape, ScrapeParser
 
 ROUTERS, HOST, ID = "traefik.http.routers.", "shop.example.org", ServiceId("s1")
@@ -28,9 +30,10 @@ def series(count: int, duration_s: float = 0.003, **labels: str) -> str:
     """Return Traefik's lines for `count` equal requests. Without a router, they are attempts."""
     defaults = {"code": "200", "protocol": "http", "router": "shop-s1@swarm", "service": "s@swarm"}
     labels = defaults | labels
-    text = ",".join(f'{name}="{value}"' for name, value in labels.items() if value)
+    counter = ",".join(f'{name}="{value}"' for name, value in sorted(labels.items()) if value)
+    text = re.sub(r',progress="[^"]*"', "", counter)
     prefix = "traefik_router" if labels["router"] else "traefik_service"
-    lines = [f"{prefix}_requests_total{{{text}}} {count}\n"]
+    lines = [f"{prefix}_requests_total{{{counter}}} {count}\n"]
     for bound in (*LATENCY_BOUNDS_S, math.inf):
         name, within = f"{bound:g}".replace("inf", "+Inf"), count * (duration_s <= bound)
         lines.append(f'{prefix}_request_duration_seconds_bucket{{{text},le="{name}"}} {within}\n')
@@ -110,10 +113,45 @@ def test_attempts_count_for_the_revision_that_had_the_bucket() -> None:
     totals.buckets = {"s": Bucket(ID, 1, 4)}
     add(totals, series(10), series(10, router=""))
     totals.buckets = {"s": Bucket(ID, 2, 4)}
-    values = add(totals, series(13), series(13, router=""), series(2, router="", code="502"))
+    refused = series(2, router="", code="502", progress="dial-")
+    values = add(totals, series(13), series(13, router=""), refused)
     assert (values["1"]["requests"], values["2"]["requests"], values["2"]["errors"]) == (10, 5, 2)
     [live] = totals.report_live([ID, ServiceId("unrouted")]).services
     assert live.requests == 13
     assert [(counts.revision, counts.bucket, counts.errors) for counts in live.buckets] == [
         (2, 4, 2)
     ]
+
+
+@pytest.mark.parametrize(
+    ("field", "cases"),
+    [
+        ("successes", "http,200,sent- http,304,sent+ websocket,0,hang- sse,200,hang- grpc,0,sent-"),
+        ("redirects", "http,301,sent- http,307,sent+"),
+        ("errors", "http,500,sent- http,502,dial- http,499,hang- sse,499,hang- grpc,14,sent-"),
+        ("chosen_errors", "http,500,sent+ http,499,hang+"),
+        ("rejected", "http,403,sent- websocket,403,sent- http,501,sent- grpc,12,sent-"),
+        ("rejected", "http,499,send- http,500,send- http,502,send- http,504,send+"),
+        ("rejected", "http,499,sent- http,499,dial- http,500,"),
+        ("unknown", "grpc,2,sent- grpc,2,dial-"),
+    ],
+)
+def test_only_complete_requests_can_be_errors_of_a_revision(field: str, cases: str) -> None:
+    for protocol, code, progress in (case.split(",") for case in cases.split()):
+        totals = RequestTotals(0)
+        totals.buckets = {"s": Bucket(ID, 2, 4)}
+        add(totals, series(3, router="", protocol=protocol, code=code, progress=progress))
+        [counts] = totals.report_live([ID]).services[0].buckets
+        assert (counts.requests, getattr(counts, field)) == (3, 3), (protocol, code, progress)
+        has_latency = protocol == "http" and field in ("successes", "redirects")
+        assert any(counts.latencies) == has_latency
+
+
+def test_recent_results_of_routes_fade() -> None:
+    totals = RequestTotals(0)
+    page = f"process_start_time_seconds 1\n{series(100)}{series(30, code='502')}"
+    totals.add(parse_scrape(page), [SHOP], 5.0)
+    totals.add(parse_scrape(page + series(4, code="403")), [SHOP], 5.0 + RECENT_S)
+    [live] = totals.report_live([ID]).services
+    assert live.total == RouteCounts(successes=100, errors=30, others=4)
+    assert live.recent == RouteCounts(successes=37, errors=11, others=4)

@@ -38,7 +38,7 @@ def page(counts: dict[str, int], codes: int = 1) -> Scrape:
         for suffix, count in counts.items()
         for n in range(count)
     )
-    return Scrape(1.0, {key: [1] * 13 for key in keys})
+    return Scrape(1.0, {key: [1] * 14 + [0] * 5 for key in keys})
 
 
 def list_labels(limiter: SeriesLimiter, *services: ServiceEndpoints) -> dict[str, str]:

@@ -23,6 +23,7 @@ from skep.domain.messages.livemetrics import (
     ServiceCounters,
 )
 from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.rows.analysis import RouteCounts
 from skep.domain.rows.objects import Service, Task
 from skep.manager.database.store.core.tables import View
 
@@ -31,6 +32,7 @@ MAX_SPAN_NS = 30 * SECOND_NS
 # Far more requests than a router completes in that time. Keeps sums within 64 bits.
 INCREASE_LIMIT = 10**9
 _NO_LATENCIES = (0,) * (len(LATENCY_BOUNDS_S) + 1)
+_BUCKET_COUNTERS = ("requests", "errors", "chosen_errors", "rejected", "redirects", "unknown")
 
 
 class Query(NamedTuple):
@@ -53,6 +55,10 @@ class Reading:
     """The nodes that may be running a router but have no data, including nodes that are down."""
     buckets: list[BucketCounts] = field(default_factory=list)
     """The new requests of a traffic split, with one entry per router, revision and bucket."""
+    routes: RouteCounts = field(default_factory=RouteCounts)
+    """The results of the new requests to the service's routes."""
+    earlier: RouteCounts = field(default_factory=RouteCounts)
+    """The results of about two minutes before them."""
 
     @property
     def requests_per_s(self) -> float | None:
@@ -126,6 +132,8 @@ class Baselines:
                 else:
                     reading.request_rates[node_id] = increase.requests * SECOND_NS / span_ns
                     reading.buckets += increase.buckets
+                    reading.routes = reading.routes.add(increase.total)
+                    reading.earlier = reading.earlier.add(increase.recent)
         latest = {**self._responses, **responses}
         self._responses = {node_id: latest[node_id] for node_id in requests if node_id in latest}
         return readings
@@ -160,13 +168,18 @@ def _subtract_service(old: ServiceCounters, new: ServiceCounters) -> ServiceCoun
         return None
     before = {(counts.revision, counts.bucket): counts for counts in old.buckets}
     zero = BucketCounts(revision=0, bucket=0, latencies=_NO_LATENCIES)
+    total = new.total.add(old.total, -1)
     buckets, values = [], [new.requests - old.requests]
+    for routes in (total, old.recent):
+        values += (routes.successes, routes.errors, routes.others)
     for counts in new.buckets:
         base = before.get((counts.revision, counts.bucket), zero)
-        requests, errors = counts.requests - base.requests, counts.errors - base.errors
+        added = {name: getattr(counts, name) - getattr(base, name) for name in _BUCKET_COUNTERS}
         latencies = tuple(b - a for a, b in zip(base.latencies, counts.latencies, strict=True))
-        values += (errors, requests - errors, *latencies)
-        buckets.append(replace(counts, requests=requests, errors=errors, latencies=latencies))
+        increase = replace(counts, latencies=latencies, **added)
+        assigned_errors = increase.errors - increase.chosen_errors
+        values += (*added.values(), increase.successes, assigned_errors, *latencies)
+        buckets.append(increase)
     if min(values) < 0 or max(values) > INCREASE_LIMIT:
         return None
-    return replace(new, requests=values[0], buckets=tuple(buckets))
+    return replace(new, requests=values[0], buckets=tuple(buckets), total=total, recent=old.recent)

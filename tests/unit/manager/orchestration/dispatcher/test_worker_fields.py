@@ -142,8 +142,16 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "MetricsResponse": {MATCHED: "request_id", VALIDATED: "at_ns", NESTED: "tasks router"},
     "TaskCpu": {MATCHED: "task_id", SCALAR: "cpu_ns"},
     "RouterCounters": {MATCHED: "epoch", NESTED: "services"},
-    "ServiceCounters": {MATCHED: "service_id", VALIDATED: "requests", NESTED: "buckets"},
-    "BucketCounts": {MATCHED: "revision bucket", VALIDATED: "requests errors latencies"},
+    "ServiceCounters": {
+        MATCHED: "service_id",
+        VALIDATED: "requests",
+        NESTED: "buckets total recent",
+    },
+    "RouteCounts": {VALIDATED: "successes errors others"},
+    "BucketCounts": {
+        MATCHED: "revision bucket",
+        VALIDATED: "requests errors latencies chosen_errors rejected redirects unknown",
+    },
     "PathStatus": {SCALAR: "state", MATCHED: "identity"},
     "VolumeDeleted": {MATCHED: "id engine requested_at_ns", BOUNDED: "problem"},
     "LogMessage": {NESTED: "header page"},
