@@ -1,11 +1,12 @@
 r"""Measure the time from a source edit to a running release. Compares `skep deploy` to three nodes,
-each with a separate engine, with `docker compose up --build --wait` on a single engine.
+each with a separate engine, with `docker compose up --build --wait` on a single engine. Then does
+the same for the deploys of a project with eight services.
 
     python -m tests.support.suite sid docker.io containerd runc docker-cli docker-buildx \
         docker-compose -- .venv/bin/python -m bench.edits
 
-Requires root. In both cases, all three containers are replaced at once and have the same health
-check.
+Requires root. After an edit, both replace all three containers at once, which have the same health
+check. For the larger project, see `bench.project`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from bench.project import measure_project
 from bench.report import Effort, Row, paired, run, skipped, with_max_ratio
 from skep.domain.rows.states import TaskState
 from tests.support.dockerd import Dockerd, dockerd
@@ -111,6 +113,8 @@ def measure(effort: Effort) -> Iterator[Row]:
         yield with_max_ratio(paired(row, ours, theirs), LIMIT)
         row = Row("edit until the command exits", "s", 0.0, "compose up")
         yield paired(row, exit_times, theirs)
+        file = directory / "store.json"
+        yield from measure_project(effort, cluster, compose_engine, namespace, file)
 
 
 def _compose_skip_reason() -> str:
