@@ -77,7 +77,7 @@ def test_lifecycle_of_published_task_with_health_check() -> None:
             start t1
         0.02 done: start t1, pid 101
             wait t1
-            probe t1 at 0.52
+            probe t1 at 0.12
         0.035 time to save
             save t1 (wanted running), t1 starting #5
         0.035 saved

@@ -28,12 +28,12 @@ from skep.runtime.backoff import backoff_delay
 from skep.worker.core.events import Call
 from skep.worker.core.final_status import summarize_output
 from skep.worker.core.health import (
-    FIRST_CHECK_DELAY_S,
     WAKE_CHECK_DELAY_S,
     HealthTracker,
     Verdict,
     check_of,
     min_failing_s,
+    startup_delay_s,
     wake_period_s,
 )
 from skep.worker.engine.protocol import Started
@@ -77,7 +77,7 @@ class ConditionTracker:
         if now < self.wakes_until:
             return min(interval_ns / SECOND_NS, WAKE_CHECK_DELAY_S)
         limit_s = min(interval_ns, self.check.start_interval_ns) / SECOND_NS
-        return min(max(now - self._started_at, FIRST_CHECK_DELAY_S), limit_s)
+        return min(startup_delay_s(now - self._started_at), limit_s)
 
     def record_result(self, output: Text | None) -> None:
         """Record the result of the latest check: its output on failure, or None on success."""

@@ -32,9 +32,11 @@ from skep.domain.tasktext import Text
 from skep.runtime.backoff import backoff_delay
 from skep.worker.engine.protocol import Started
 
-# Delay before the first check. Later checks run each time the task's age doubles.
-FIRST_CHECK_DELAY_S = 0.5
+# Delay before the first check, and the shortest delay between the checks of a starting task.
+FIRST_CHECK_DELAY_S = 0.1
 MAX_CHECK_DELAY_S = 30.0
+# Most servers start within this time. The checks of slower tasks would compete with their startup.
+FAST_START_S = 2.0
 # Delay between checks while connections may be waiting for a service to wake.
 WAKE_CHECK_DELAY_S = 0.1
 # Failed checks are reported only once a task is this old, because most applications fail their
@@ -79,6 +81,15 @@ def builtin_equivalent(check: HealthCheck, assignment: Assignment) -> HealthChec
 def min_failing_s(assignment: Assignment) -> float:
     """Return how long a task's checks must keep failing before it is unhealthy."""
     return ROUTER_MIN_FAILING_S if has_default_check(assignment.spec) else 0.0
+
+
+def startup_delay_s(age_s: float) -> float:
+    """Return the delay until the next check of a task that has not passed it yet.
+
+    Each level of a stack's dependencies waits for this check, so it is repeated quickly at first.
+    Later checks run each time the task's age doubles.
+    """
+    return max(age_s / 2, FIRST_CHECK_DELAY_S) if age_s < FAST_START_S else age_s
 
 
 def wake_period_s(assignment: Assignment) -> float:
@@ -143,8 +154,7 @@ class HealthTracker:
             return interval_s
         if now < self._start_period_ends_at:
             interval_s = min(interval_s, self.check.start_interval_ns / SECOND_NS)
-        age_s = now - self._started_at
-        return min(max(age_s, FIRST_CHECK_DELAY_S), MAX_CHECK_DELAY_S, interval_s)
+        return min(startup_delay_s(now - self._started_at), MAX_CHECK_DELAY_S, interval_s)
 
     def is_slow(self, now: float) -> bool:
         """Return whether the task has been starting long enough to report failed checks."""

@@ -47,7 +47,7 @@ def test_probe_started_within_start_period_does_not_count() -> None:
 
 def test_first_success_ends_start_period() -> None:
     health = new_health()
-    assert health.delay_s(101.0) == 1.0
+    assert health.delay_s(101.0) == 0.5
     assert probes(health, (101.0, None)) == [H]
     assert health.delay_s(101.5) == 30.0
     assert probes(health, (102.0, "no"), (103.0, "no"), (104.0, "no")) == [U, U, BAD]
@@ -61,7 +61,7 @@ def test_a_success_resets_earlier_failures() -> None:
 
 def test_start_interval_applies_only_during_start_period() -> None:
     health = new_health()
-    assert [health.delay_s(now) for now in (101.0, 109.9, 110.0)] == [1.0, 1.0, 10.0]
+    assert [health.delay_s(now) for now in (101.0, 109.9, 110.0)] == [0.5, 1.0, 10.0]
     adopted = HealthTracker(CHECK, 100.0, is_known_healthy=True)
     assert adopted.delay_s(101.0) == 30.0
 
@@ -75,7 +75,9 @@ def test_first_probes_run_early_despite_long_interval() -> None:
         now += health.delay_s(now)
         assert probes(health, (now, "not up yet")) == [U]
         probe_times.append(now)
-    assert probe_times == [0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 62.0, 92.0, 122.0, 152.0]
+    early = [0.1, 0.2, 0.3, 0.45, 0.68, 1.01, 1.52, 2.28]
+    late = [4.56, 9.11, 18.23, 36.45, 66.45, 96.45, 126.45, 156.45]
+    assert probe_times == pytest.approx([*early, *late], abs=0.01)
     assert probes(health, (now, None)) == [H]
     assert health.delay_s(now) == 600.0
 
@@ -90,12 +92,12 @@ def test_long_start_interval_does_not_delay_first_probe(start_period_s: int) -> 
     slow = replace(
         SLOW, start_interval_ns=600 * SECOND_NS, start_period_ns=start_period_s * SECOND_NS
     )
-    assert HealthTracker(slow, 0.0, is_known_healthy=False).delay_s(0.0) == 0.5
+    assert HealthTracker(slow, 0.0, is_known_healthy=False).delay_s(0.0) == 0.1
 
 
 def test_short_interval_applies_from_first_probe() -> None:
-    quick = replace(SLOW, interval_ns=SECOND_NS // 10)
-    assert HealthTracker(quick, 0.0, is_known_healthy=False).delay_s(0.0) == 0.1
+    quick = replace(SLOW, interval_ns=SECOND_NS // 20)
+    assert HealthTracker(quick, 0.0, is_known_healthy=False).delay_s(0.0) == 0.05
 
 
 def test_startup_time_doubles_after_each_consecutive_failure() -> None:

@@ -92,7 +92,7 @@ def test_a_task_is_healthy_only_after_its_hooks(health: HealthCheck | None) -> N
         assert effects == transitions("started", S.STARTING, S.RUNNING)
     else:
         # Health checks and the start period begin only now.
-        assert effects == [ScheduleCall(Call.PROBE, T1, 5.5)]
+        assert effects == [ScheduleCall(Call.PROBE, T1, 5.1)]
         task.due(Call.PROBE, 5.5)
         assert task.record_result(None, 5.5)[0] == transitions("healthy", S.STARTING, S.RUNNING)[0]
 

@@ -539,7 +539,7 @@ def test_task_is_running_only_once_healthy() -> None:
     task = Driver(assignment(health=HEALTH))
     task.begin()
     task.done(Call.PREPARE)
-    assert task.started(10.0) == [task.call(Call.WAIT), ScheduleCall(Call.PROBE, T1, 10.5)]
+    assert task.started(10.0) == [task.call(Call.WAIT), ScheduleCall(Call.PROBE, T1, 10.1)]
     assert task.status.state is S.STARTING
     assert task.due(Call.PROBE, 11.0) == [task.call(Call.PROBE)]
     assert task.record_result(None, 11.5) == [
@@ -777,7 +777,7 @@ def test_health_check_from_engine_overrides_spec() -> None:
     effects = task.machine.step(at(0.0), CallSucceeded(T1, Call.START, reported))
     assert effects == [
         task.call(Call.WAIT),
-        ScheduleCall(Call.PROBE, T1, 0.5),
+        ScheduleCall(Call.PROBE, T1, 0.1),
     ]
     assert task.due(Call.PROBE, 1.0) == [StartCall(Call.PROBE, task.machine.assignment, HEALTH)]
     # The managers do not know about this check, so the status reports that it exists and how long
