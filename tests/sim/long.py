@@ -81,6 +81,7 @@ SCENARIOS = {
     "clocks-set-back": "tests.sim.scenarios.jobs:clocks_set_back",
     "one-off-runs": "tests.sim.scenarios.oneoffs:one_off_runs",
     "previews": "tests.sim.scenarios.previews:previews",
+    "overlapping-monitors": "tests.sim.scenarios.overlap:monitor_periods",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
     "canaries": "tests.sim.scenarios.canaries:canaries",

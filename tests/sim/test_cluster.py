@@ -251,6 +251,7 @@ STEPS = (
     "handovers",
     "stable-addresses",
     "stacks",
+    "overlapping-monitors",
     "notifications",
     "staggered-kills",
     "eager-checks",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import Struct
 
@@ -32,3 +32,31 @@ def optional_dependencies(order: Sequence[Dependency]) -> frozenset[str]:
     """Return the services that are depended on only as optional dependencies."""
     required = {dependency.on for dependency in order if dependency.is_required}
     return frozenset(dependency.on for dependency in order) - required
+
+
+class DependencyGraph:
+    """Finds the direct and indirect dependencies and dependents of a stack's services."""
+
+    def __init__(self, order: Iterable[Dependency]) -> None:
+        self._dependencies: dict[str, list[str]] = {}
+        self._dependents: dict[str, list[str]] = {}
+        for dependency in order:
+            self._dependencies.setdefault(dependency.service, []).append(dependency.on)
+            self._dependents.setdefault(dependency.on, []).append(dependency.service)
+
+    def find_dependencies(self, name: str) -> set[str]:
+        """Return the services that a service depends on."""
+        return _find_reachable(self._dependencies, name)
+
+    def find_dependents(self, name: str) -> set[str]:
+        """Return the services that depend on a service."""
+        return _find_reachable(self._dependents, name)
+
+
+def _find_reachable(edges: Mapping[str, Sequence[str]], start: str) -> set[str]:
+    reached, pending = {start}, [start]
+    while pending:
+        targets = set(edges.get(pending.pop(), ())) - reached
+        reached |= targets
+        pending += targets
+    return reached - {start}

@@ -10,6 +10,7 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
+from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.workloads.resources.core.status import service_view
@@ -25,6 +26,8 @@ class StackChecker:
         """Check the services that get new tasks in a command."""
         for change in changes:
             row, old = change.row, change.old
+            if isinstance(row, Stack) and isinstance(old, Stack):
+                self._check_completion(old, row, tables)
             if not isinstance(row, Service) or row.stack_id is None or row.is_removing:
                 continue
             before = old.task_revision if isinstance(old, Service) else 0
@@ -37,6 +40,28 @@ class StackChecker:
                 for dependency in stack.spec.dependencies:
                     if dependency.service == row.name and dependency.is_required:
                         self._check_gate(dependency, tables)
+                self._check_overlap(row, stack, tables)
+
+    def _check_overlap(self, service: Service, stack: Stack, tables: Tables) -> None:
+        """Check that what no rollback undoes does not start while a dependency is monitored."""
+        assert stack.update is not None, stack
+        spec = service.spec
+        is_final = spec.mode.is_job or spec.task.run.pre_start or has_writable_storage(spec)
+        if not (is_final or stack.update.keep_on_failure) or service.awaits_dependencies:
+            return
+        upstream = [service.name]
+        for name in upstream:
+            edges = (edge for edge in stack.spec.dependencies if edge.service == name)
+            upstream += [edge.on for edge in edges if edge.on not in upstream]
+        for name in _list_monitored(stack, tables, service.updated_at_ns):
+            if name in upstream[1:]:
+                self.fail(f"{service.name} cannot be undone, but starts while {name} is monitored")
+
+    def _check_completion(self, old: Stack, new: Stack, tables: Tables) -> None:
+        before, after = (stack.update and stack.update.state for stack in (old, new))
+        if before is UpdateState.UPDATING and after is UpdateState.COMPLETED:
+            for name in _list_monitored(new, tables, new.updated_at_ns):
+                self.fail(f"the update of {new.name} completes while {name} is monitored")
 
     def _check_gate(self, gate: Dependency, tables: Tables) -> None:
         on = tables.named(Service, gate.on)
@@ -48,3 +73,21 @@ class StackChecker:
             self.fail(f"{gate.service} is released before {gate.on} is complete")
         if gate.condition is Condition.HEALTHY and not view.running:
             self.fail(f"{gate.service} is released before {gate.on} is healthy")
+
+
+def _list_monitored(stack: Stack, tables: Tables, now_ns: int) -> list[str]:
+    """Return the services of a stack's update that have a new task in its monitor period."""
+    assert stack.update is not None, stack
+    names = {change.name for change in stack.update.services}
+    rows = (tables.named(Service, spec.name) for spec in stack.spec.services if spec.name in names)
+    return [
+        row.name
+        for row in rows
+        if row and row.update and row.update.state is UpdateState.UPDATING and not row.canary
+        if any(
+            task.is_wanted
+            and task.revision == row.task_revision
+            and 0 < now_ns - (task.healthy_at_ns or now_ns) < row.update.policy.monitor_ns
+            for task in tables.tasks_of_service(row.id)
+        )
+    ]

@@ -86,6 +86,8 @@ def advance_update(
     if not status.state.is_active:
         return _update_late_slots(snapshot, status, slots, plan)
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
+    if _must_await_dependency(snapshot, status, updates):
+        return _await_dependency(snapshot, updates, plan)
     status = _with_failures(status, updates)
     if _has_failed(status, updates, count):
         plan.update, plan.rollback_reason = _handle_failure(snapshot, status, updates)
@@ -106,6 +108,22 @@ def advance_update(
     }
     handled = frozenset(changed | waiting)
     return UpdateStep(handled, _completed_status(snapshot, status) if is_complete else None)
+
+
+def _must_await_dependency(
+    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
+) -> bool:
+    """Return whether a rollback has tasks to replace, but a dependency must be restored first."""
+    is_pending = any(update.phase is Phase.OUTDATED for update in updates)
+    return status.state.is_rollback and is_pending and snapshot.awaits_restored_dependency()
+
+
+def _await_dependency(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> UpdateStep:
+    """Start no task in outdated slots. Tasks of the restored revision that still run are kept."""
+    plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
+    outdated = (update.slot for update in updates if update.phase is Phase.OUTDATED)
+    down = {slot.number for slot in outdated if not slot.is_serving}
+    return UpdateStep(frozenset(_revert_slots(snapshot, updates, plan) | down))
 
 
 def _update_late_slots(
@@ -239,11 +257,7 @@ def _update_next_slots(
     `created` is the number of new slots in this pass. They serve as canaries before any serving
     task is replaced.
     """
-    changed: set[int] = set()
-    for update in updates:
-        if update.phase is Phase.REVERTIBLE:
-            _revert(snapshot, update.slot, plan)
-            changed.add(update.slot.number)
+    changed = _revert_slots(snapshot, updates, plan)
     outdated = [update.slot for update in updates if update.phase is Phase.OUTDATED]
     for slot in outdated:
         if not slot.was_ever_placed:
@@ -384,13 +398,19 @@ def _free_parallelism(
     return max(status.policy.parallelism - busy - handled, 0)
 
 
-def _revert(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
-    """Revert to a task of the target revision that is still running, and stop its replacement."""
+def _revert_slots(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> set[int]:
+    """Revert to the tasks of the target revision that still run, and stop their replacements.
+
+    Return the changed slot numbers.
+    """
     target = snapshot.service.task_revision
-    decision = plan.decide()
-    for task in slot.tasks:
-        if task.is_wanted and task.revision != target:
-            decision.set_desired(task, DesiredState.SHUTDOWN, f"reverting to revision {target}")
+    slots = [update.slot for update in updates if update.phase is Phase.REVERTIBLE]
+    for slot in slots:
+        decision = plan.decide()
+        for task in slot.tasks:
+            if task.is_wanted and task.revision != target:
+                decision.set_desired(task, DesiredState.SHUTDOWN, f"reverting to revision {target}")
+    return {slot.number for slot in slots}
 
 
 def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Plan) -> None:

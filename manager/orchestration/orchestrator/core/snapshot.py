@@ -40,6 +40,7 @@ from skep.manager.orchestration.services.budgets import find_budget, find_peers
 from skep.manager.orchestration.services.handovers import awaits_predecessor
 from skep.manager.orchestration.services.oneshots import can_be_done
 from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.services.rollback_order import awaits_restored_dependency
 from skep.manager.orchestration.services.stop_checks import find_check_revision
 from skep.manager.orchestration.services.stopped import find_blocker
 from skep.manager.orchestration.volumes.divergence import why_must_keep
@@ -87,6 +88,8 @@ class Snapshot:
     """Returns the tasks of other services that must exit before this service uses its storage."""
     awaits_predecessor: Callable[[], bool] = bool
     """Returns whether one of `previous_writers` may still keep running, in a handover."""
+    awaits_restored_dependency: Callable[[], bool] = bool
+    """Returns whether a stack's rollback must first restore a dependency of the service."""
     protected_task_revision: Callable[[], int | None] = lambda: None
     """Returns the task revision that new tasks must use if starting the pre-update revision would
     downgrade the service's data.
@@ -547,6 +550,7 @@ def read_snapshot(
         capacity_checks=capacity_checks,
         previous_writers=writers,
         awaits_predecessor=functools.cache(lambda: awaits_predecessor(view, service, writers())),
+        awaits_restored_dependency=lambda: awaits_restored_dependency(view, service),
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
         must_keep=lambda task: bool(why_must_keep(view, task)),

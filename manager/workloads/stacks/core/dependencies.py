@@ -2,7 +2,7 @@
 
 Dependencies are checked once per service revision, before its first task is created. Tasks that are
 replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
-is met, the service keeps running unchanged.
+is met, the service keeps running unchanged. `overlap` decides who waits for a monitor period.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from skep.manager.orchestration.services.handovers import is_prepared_early, lea
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core.overlap import MonitorOverlap
 
 _NEEDS = {
     Condition.STARTED: "to start",
@@ -61,6 +62,7 @@ class DependencyChecker:
             self._dependents.setdefault(dependency.on, []).append(dependency)
         self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
         self._changes = {change.name: change for change in update.services}
+        self._overlap = MonitorOverlap(view, stack, update, self.specs)
         self._statuses: dict[str, ServiceView | None] = {}
         # Cached, because each check reads all tasks of a service that may have hundreds of
         # dependents.
@@ -91,10 +93,12 @@ class DependencyChecker:
         if is_same and not change.is_restarted:
             # The change only scales or relabels a revision, and its dependencies were already met.
             return ""
-        for dependency in self._dependencies_of(change.name):
-            if reason := self._unmet_reason(dependency):
-                # Otherwise, the earlier release would run again until the dependency is met.
-                return "" if is_release_ahead(self._view, self.specs[change.name]) else reason
+        reason = next(filter(None, map(self._unmet_reason, self._dependencies_of(change.name))), "")
+        if not reason and (monitored := self._overlap.find_awaited(change.name)):
+            reason = f"waiting for the monitor period of {monitored} to end"
+        if reason:
+            # Otherwise, the earlier release would run again until the dependency is met.
+            return "" if is_release_ahead(self._view, self.specs[change.name]) else reason
         service = self._view.named(Service, change.name)
         if service is not None and service.handover and service.handover.delays_update:
             names = join_names([new.name for new in service.handover.successors])
@@ -318,7 +322,8 @@ class DependencyChecker:
         if status.service.is_sleeping:
             return False  # The waiting service wakes it.
         if is_changed and status.service.update is not None:
-            return self._is_healthy(status)
+            is_required = not self.is_optional(status.service.name)
+            return self._is_healthy(status) or (is_required and self._overlap.may_follow(status))
         if self._is_healthy(status):
             return True  # Possibly with zero replicas.
         if condition is Condition.HEALTHY:

@@ -13,13 +13,13 @@ from skep.domain.rows.handovers import ServiceHandover
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
+from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.handover.storage import list_dependencies
 
 
 def find_due(view: View, stack: Stack, checker: DependencyChecker) -> dict[str, int]:
@@ -104,4 +104,5 @@ def _find_blocking(spec: StackSpec, handovers: Mapping[str, ServiceHandover], na
     first = (
         new.name for item in handovers.values() for new in item.successors if new.is_stop_first
     )
-    return min(list_dependencies(spec, name) & {*first, *handovers}, default="")
+    dependencies = DependencyGraph(spec.dependencies).find_dependencies(name)
+    return min(dependencies & {*first, *handovers}, default="")

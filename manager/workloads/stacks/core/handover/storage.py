@@ -15,6 +15,7 @@ from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
+from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec
 from skep.domain.storage import (
     is_anonymous,
@@ -155,9 +156,8 @@ def reject_circular_handovers(view: View, stack: StackSpec) -> None:
         current = view.named(Service, giver.name)
         if current is None or not writable_storage_of(current.spec):
             continue
-        for taker in (
-            specs[name] for name in sorted(list_dependencies(stack, giver.name) & specs.keys())
-        ):
+        dependencies = DependencyGraph(stack.dependencies).find_dependencies(giver.name)
+        for taker in (specs[name] for name in sorted(dependencies & specs.keys())):
             is_given_up = not write_same_storage(giver, taker)
             if is_given_up and _takes_over(view, taker, current.spec):
                 raise failed_precondition(
@@ -191,15 +191,6 @@ def settle_owners(tx: Transaction, stack: Stack) -> None:
                     lost=tuple(place for place in volume.lost if place.service_name not in former),
                 )
             )
-
-
-def list_dependencies(stack: StackSpec, name: str) -> set[str]:
-    """Return the direct and indirect dependencies of a service."""
-    names = [name]
-    for reached in names:
-        edges = (edge for edge in stack.dependencies if edge.service == reached)
-        names += [edge.on for edge in edges if edge.on not in names]
-    return set(names[1:])
 
 
 def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:

@@ -1,0 +1,38 @@
+"""The order in which an automatic rollback restores the dependents of the service that failed.
+
+All specs are restored in one transaction. But the failed service may be down, and a restored task
+that starts without its dependency may crash, which would pause the rollback.
+"""
+
+from __future__ import annotations
+
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import DependencyGraph
+from skep.manager.database.store.core.tables import View
+
+
+def awaits_restored_dependency(view: View, service: Service) -> bool:
+    """Return whether a service's rollback must not start any task yet.
+
+    It waits for the failed service, and for the services between the two, until each has a healthy
+    task of the restored version, or its rollback has ended.
+    """
+    stack = view.get(Stack, service.stack_id or "")
+    update = None if stack is None else stack.update
+    if stack is None or update is None or update.state is not UpdateState.ROLLBACK_STARTED:
+        return False
+    graph = DependencyGraph(stack.spec.dependencies)
+    affected = {update.failed, *graph.find_dependents(update.failed)}
+    rows = (view.named(Service, name) for name in graph.find_dependencies(service.name) & affected)
+    return any(row and row.stack_id == stack.id and _is_unrestored(view, row) for row in rows)
+
+
+def _is_unrestored(view: View, service: Service) -> bool:
+    if service.update is None or service.update.state is not UpdateState.ROLLBACK_STARTED:
+        return False
+    return not (service.is_stopped or service.is_removing) and not any(
+        task.revision == service.task_revision and task.is_wanted and task.status.is_available
+        for task in view.tasks_of_service(service.id)
+    )
