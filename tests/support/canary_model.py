@@ -10,17 +10,19 @@ import bisect
 import functools
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from statistics import NormalDist
 from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.canary_tasks import count_canary_tasks, count_stable_tasks
 from skep.domain.messages.history import LATENCY_BOUNDS_S
 from skep.domain.messages.livemetrics import BucketCounts
 from skep.domain.rows.analysis import CanaryAnalysis
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.spec.canary import BUCKET_SHARE, BUCKETS, CanaryPolicy, UpdateStrategy
+from skep.domain.spec.service import HttpRoute, RunSpec, ServiceSpec, TaskSpec
 from skep.manager.controllers.analysis.core.judge import (
     PERIOD_S,
     Action,
@@ -33,7 +35,12 @@ from skep.manager.controllers.analysis.core.judge import (
 STABLE, CANARY = 1, 2
 AUTOMATIC = CanaryPolicy(strategy=UpdateStrategy.CANARY)
 MEDIAN_S, SIGMA = 0.05, 0.8
-OUTAGE_S, SLOW_START_S, SLOW_START_FACTOR = 30.0, 20.0, 10.0
+OUTAGE_S, SLOW_START_S, SLOW_START_FACTOR = 30.0, 30.0, 10.0
+_ROUTED = ServiceSpec(
+    name="web",
+    task=TaskSpec(run=RunSpec(command=("web",))),
+    routes=(HttpRoute(host="example.org", port=80),),
+)
 
 
 class Workload(NamedTuple):
@@ -50,6 +57,14 @@ class Workload(NamedTuple):
     has_failing_client: bool = False
     """Whether a client in a random bucket also sends one failing request per second."""
     has_slow_start: bool = False
+
+
+class Layout(NamedTuple):
+    """The canary's percentage of requests, and the numbers of tasks that get traffic."""
+
+    share: int
+    stable_tasks: int
+    canary_tasks: int
 
 
 class Outcome(NamedTuple):
@@ -74,17 +89,16 @@ def start_release(policy: CanaryPolicy, order: Sequence[int] = range(BUCKETS)) -
 
 def simulate_release(rng: Random, workload: Workload, policy: CanaryPolicy = AUTOMATIC) -> Outcome:
     """Run one release until it is promoted, paused or rolled back."""
-    status, analysis = start_release(policy), CanaryAnalysis()
     outage_at_s = rng.uniform(0, 150) if workload.has_outage else math.inf
     failing_bucket = rng.randrange(BUCKETS) if workload.has_failing_client else None
     mean = workload.requests_per_s * PERIOD_S / BUCKETS
 
-    def draw_interval(at_s: float) -> list[BucketCounts]:
+    def draw_interval(at_s: float, layout: Layout) -> list[BucketCounts]:
         baseline = 1.0 if 0 <= at_s - outage_at_s < OUTAGE_S else workload.baseline
         errors = baseline + (1 - baseline) * workload.canary_errors
         is_cold = workload.has_slow_start and at_s < SLOW_START_S
         slowdown = SLOW_START_FACTOR if is_cold else workload.slowdown
-        count = status.share // BUCKET_SHARE
+        count = layout.share // BUCKET_SHARE
         buckets = [draw_bucket(rng, (CANARY, n), mean, errors, slowdown) for n in range(count)]
         buckets += [draw_bucket(rng, (STABLE, n), mean, baseline) for n in range(count, BUCKETS)]
         if failing_bucket is not None:
@@ -92,17 +106,40 @@ def simulate_release(rng: Random, workload: Workload, policy: CanaryPolicy = AUT
             buckets.append(draw_bucket(rng, owner, PERIOD_S, 1.0))
         return buckets
 
-    now_s = 0.0
+    return judge_release(draw_interval, policy, replicas=1)
+
+
+def judge_release(
+    draw_interval: Callable[[float, Layout], list[BucketCounts]],
+    policy: CanaryPolicy,
+    replicas: int,
+) -> Outcome:
+    """Run a release with the production task counts and judge.
+
+    `draw_interval` returns the requests of the interval that starts at the given time.
+    """
+    status, analysis = start_release(policy), CanaryAnalysis()
+    spec = replace(_ROUTED, replicas=replicas, canary=policy)
+    now_s, started_at_s, layout = 0.0, 0.0, Layout(0, 0, 0)
     while True:
-        buckets = draw_interval(now_s)
+        if layout.share != status.share:
+            count = count_canary_tasks(spec, replicas, status.step)
+            started_at_s = now_s if count > layout.canary_tasks else started_at_s
+            layout = Layout(status.share, count_stable_tasks(spec, status.share) or replicas, count)
+        buckets = draw_interval(now_s, layout)
         now_s += PERIOD_S
-        interval = Interval(int(PERIOD_S * SECOND_NS), buckets, int(now_s * SECOND_NS))
+        interval = Interval(
+            int(PERIOD_S * SECOND_NS),
+            buckets,
+            int((now_s - started_at_s) * SECOND_NS),
+            task_ratio=layout.stable_tasks / layout.canary_tasks,
+        )
         analysis = observe(analysis, policy, status, interval)
         decision = decide(analysis, policy, status, interval)
         if decision.action is Action.ADVANCE:
             status = replace(status, step=status.step + 1, share=policy.share_at(status.step + 1))
         elif decision.action is not Action.WAIT:
-            late = sum(item.errors for item in draw_interval(now_s) if item.revision == CANARY)
+            late = sum(c.errors for c in draw_interval(now_s, layout) if c.revision == CANARY)
             return Outcome(decision, now_s, analysis.canary.errors + late)
 
 

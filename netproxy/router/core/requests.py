@@ -15,7 +15,7 @@ from skep.domain.claims import qualify_name
 from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES, Subject
-from skep.domain.messages.livemetrics import BucketCounts, RouterCounters, ServiceCounters
+from skep.domain.messages.livemetrics import SLOW_S, BucketCounts, RouterCounters, ServiceCounters
 from skep.domain.metric_accounts import interleave
 from skep.domain.rows.analysis import RouteCounts
 from skep.domain.spec import routing
@@ -161,6 +161,7 @@ class RequestTotals:
 
     def _count_bucket(self, bucket: Bucket) -> BucketCounts:
         counts = self._outcomes.get(bucket, _NO_OUTCOMES + _NO_LATENCIES)
+        slow = slice(LATENCY_BOUNDS_S.index(SLOW_S) + 1 - len(_NO_LATENCIES), None)
         return BucketCounts(
             revision=bucket.revision,
             bucket=bucket.number,
@@ -171,6 +172,7 @@ class RequestTotals:
             redirects=counts[Outcome.REDIRECT],
             unknown=counts[Outcome.UNKNOWN],
             latencies=counts[len(Outcome) :],
+            slow_failures=sum(self._by_bucket.get(bucket, _ZEROS)[slow]) - sum(counts[slow]),
         )
 
 

@@ -9,6 +9,9 @@ from skep.domain.base import ServiceId, Struct, TaskId
 from skep.domain.principal import Principal
 from skep.domain.rows.analysis import RouteCounts
 
+SLOW_S = 1.0
+"""The latency bound above which a failed request may have waited in a queue."""
+
 
 class MetricsRequest(Struct, frozen=True, kw_only=True):
     """Requests a node's current counters."""
@@ -50,6 +53,8 @@ class BucketCounts(Struct, frozen=True, kw_only=True):
     redirects: int = 0
     unknown: int = 0
     """Requests of which the router cannot tell the result, such as most gRPC calls."""
+    slow_failures: int = 0
+    """The part of `errors` and `rejected` that took longer than `SLOW_S`."""
 
     @property
     def successes(self) -> int:

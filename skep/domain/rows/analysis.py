@@ -41,16 +41,35 @@ class RevisionTally(Struct, frozen=True, kw_only=True):
     """How many of the requests were WebSockets, event streams or gRPC calls."""
 
 
+class EvidenceWindow(Struct, frozen=True, kw_only=True):
+    """The requests since one test started to count against the canary."""
+
+    test: int
+    """The index of the test in `CanaryEvidence.scores`."""
+    since_ns: int
+    """When the window started, as in `CanaryAnalysis.observed_ns`."""
+    canary_requests: int = 0
+    canary_bad: int = 0
+    """How many of these requests failed, or were slower than the test's bound."""
+    stable_requests: int = 0
+    stable_bad: int = 0
+
+
 class CanaryEvidence(Struct, frozen=True, kw_only=True):
     """The state of the sequential tests for one subset of the canary's requests."""
 
     omitted_bucket: int | None = None
     """The bucket that the subset excludes. If absent, the subset has all requests."""
-    recent_canary: float = 0.0
-    """The canary's recent requests. Older requests count less."""
-    recent_stable: float = 0.0
+    recent_known: tuple[float, ...] = ()
+    """The recent requests with a known result, of the canary and then of the stable revision. Older
+    requests count less.
+    """
+    recent_timed: tuple[float, ...] = ()
+    """Like `recent_known`, for the requests with a latency."""
     scores: tuple[float, ...] = ()
     """The log-likelihood ratio of each test. Empty if all are zero."""
+    windows: tuple[EvidenceWindow, ...] = ()
+    """The window of each positive score. Empty if a bucket is omitted."""
 
 
 class CanaryAnalysis(Struct, frozen=True, kw_only=True):

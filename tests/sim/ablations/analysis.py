@@ -17,6 +17,10 @@ def _omit_no_bucket(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(evidence, "start_share", lambda *arguments: start_share(*arguments)[:1])
 
 
+def _treat_requests_as_independent(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(evidence, "ERRORS_S", 0.001)
+
+
 def _treat_no_data_as_no_requests(patch: pytest.MonkeyPatch) -> None:
     observe = judge.observe
 
@@ -37,6 +41,12 @@ def _treat_no_data_as_no_requests(patch: pytest.MonkeyPatch) -> None:
 ANALYSIS = {
     "one client cannot fail a canary": Ablation(
         _omit_no_bucket, "judged-canaries", range(2), ("good canary was not promoted",)
+    ),
+    "one backlog cannot fail a canary": Ablation(
+        _treat_requests_as_independent,
+        "judged-canaries",
+        range(2),
+        ("good canary was not promoted",),
     ),
     "missing metrics promote no canary": Ablation(
         _treat_no_data_as_no_requests,

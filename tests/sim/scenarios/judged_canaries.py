@@ -1,7 +1,7 @@
 """Automatic canaries while the leader dies and the routers restart in every step.
 
-A good release must be promoted despite an outage and a failing client. A bad release must be rolled
-back, although the routers are silent for longer than all of its steps.
+A good release must be promoted despite an outage, a failing client and a backlog. A bad release
+must be rolled back, although the routers are silent for longer than all of its steps.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Service
 from skep.domain.spec.canary import CanaryPolicy, CanaryStep, UpdateStrategy
 from skep.domain.spec.service import HttpRoute, RunSpec, ServiceSpec, TaskSpec, UpdatePolicy
+from skep.manager.controllers.analysis.core.judge import PERIOD_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.cluster.routers import ROUTER, SimRouters
@@ -23,7 +24,7 @@ from tests.sim.scenarios.returning_nodes import inject_fault
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 STEPS = tuple(CanaryStep(share=share, duration_ns=10 * SECOND_NS) for share in (10, 25, 50))
-SILENT_S, WITHIN_S = 50.0, 120.0
+SILENT_S, WITHIN_S, BACKLOG_S = 50.0, 120.0, 4.0
 GOOD, BAD = 2, 3
 WEB = ServiceSpec(
     name="web",
@@ -50,6 +51,10 @@ async def judged_canaries(world: World) -> None:
         await client.services.change("web", lambda spec: with_release(spec, "r2"))
         for step, baseline in enumerate((0.02, 1.0, 0.02)):
             status = await _wait(cluster, GOOD, partial(_has_reached, step))
+            if not step:
+                await asyncio.sleep(PERIOD_S)
+                routers.error_ratio = lambda _, revision, __: float(revision == GOOD)
+                await asyncio.sleep(BACKLOG_S)
             routers.error_ratio = partial(_with_failing_client, baseline, status.bucket_order[0])
             await asyncio.sleep(rng.uniform(1.0, 8.0))
             world.after(rng.uniform(0.0, 8.0), routers.reset)

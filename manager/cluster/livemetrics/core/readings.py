@@ -32,7 +32,15 @@ MAX_SPAN_NS = 30 * SECOND_NS
 # Far more requests than a router completes in that time. Keeps sums within 64 bits.
 INCREASE_LIMIT = 10**9
 _NO_LATENCIES = (0,) * (len(LATENCY_BOUNDS_S) + 1)
-_BUCKET_COUNTERS = ("requests", "errors", "chosen_errors", "rejected", "redirects", "unknown")
+_BUCKET_COUNTERS = (
+    "requests",
+    "errors",
+    "chosen_errors",
+    "rejected",
+    "redirects",
+    "unknown",
+    "slow_failures",
+)
 
 
 class Query(NamedTuple):

@@ -48,6 +48,8 @@ class Interval(NamedTuple):
     """Whether every router has reported."""
     health_only_reason: str = ""
     """If set, why the service has no requests to judge."""
+    task_ratio: float = 0.0
+    """As in `evidence.Exposure`."""
 
 
 class Action(enum.Enum):
@@ -82,9 +84,7 @@ def observe(
         # Caches and JIT compilers warm up only once there are requests.
         age_ns = min(interval.task_age_ns - interval.span_ns, analysis.observed_ns)
         is_warm = max(age_ns, 0) >= policy.warmup_ns
-        analysis = _add_requests(
-            analysis, status, interval.buckets, policy.judges_latency and is_warm
-        )
+        analysis = _add_requests(analysis, status, interval, policy.judges_latency and is_warm)
     has_step_share = status.phase is CanaryPhase.RUNNING
     return replace(
         analysis,
@@ -104,7 +104,7 @@ def decide(
     """
     suspicion = evidence.find_suspicion(analysis.evidence)
     if suspicion.score >= evidence.LIMIT:
-        return Decision(Action.ROLL_BACK, verdicts.compare(analysis, status, suspicion.criterion))
+        return Decision(Action.ROLL_BACK, verdicts.describe_window(analysis, status, suspicion))
     if _is_hanging(analysis, policy, status):
         return Decision(Action.ROLL_BACK, verdicts.describe_hanging(analysis, status))
     if status.is_held or status.phase is not CanaryPhase.RUNNING:
@@ -136,28 +136,27 @@ def summarize(analysis: CanaryAnalysis, status: CanaryStatus, interval: Interval
 
 
 def _add_requests(
-    analysis: CanaryAnalysis,
-    status: CanaryStatus,
-    buckets: Sequence[BucketCounts],
-    judge_latency: bool,
+    analysis: CanaryAnalysis, status: CanaryStatus, interval: Interval, judge_latency: bool
 ) -> CanaryAnalysis:
     if analysis.share != status.share:
         numbers = status.bucket_order[: status.share // BUCKET_SHARE]
         entries = evidence.start_share(analysis.evidence, numbers)
         analysis = replace(analysis, share=status.share, evidence=entries)
-    active = [counts for counts in buckets if counts.requests and 0 <= counts.bucket < BUCKETS]
+    active = [c for c in interval.buckets if c.requests and 0 <= c.bucket < BUCKETS]
     if not active:
         return analysis
     canary = [counts for counts in active if counts.revision == status.revision]
     stable = [counts for counts in active if counts.revision == status.stable_revision]
     total = sum(counts.requests for counts in (*canary, *stable))
+    end_ns = analysis.observed_ns + interval.span_ns
+    exposure = evidence.Exposure(end_ns, interval.span_ns, interval.task_ratio)
     return replace(
         analysis,
         canary=_tally(analysis.canary, canary, judge_latency),
         stable=_tally(analysis.stable, stable, judge_latency),
         expected_requests=analysis.expected_requests + total * status.share / FULL_SHARE,
         evidence=evidence.add_interval(
-            analysis.evidence, canary, stable, judge_latency=judge_latency
+            analysis.evidence, canary, stable, exposure, judge_latency=judge_latency
         ),
     )
 
@@ -214,13 +213,13 @@ def _conclude(analysis: CanaryAnalysis, policy: CanaryPolicy, status: CanaryStat
 def _find_doubt(analysis: CanaryAnalysis, policy: CanaryPolicy, status: CanaryStatus) -> str:
     """Return why the absence of a proven regression does not justify a promotion, or ""."""
     canary, results = analysis.canary, verdicts.compare(analysis, status)
-    suspicion = evidence.find_suspicion(analysis.evidence)
+    suspicion = evidence.find_suspicion(analysis.evidence, include_raw=True)
     # One failing client is excused only if enough other requests show that the canary works.
     others = canary.requests - max(canary.by_bucket, default=0)
     if others < max(policy.min_requests / 10, MIN_BASELINE_REQUESTS):
-        suspicion = evidence.find_suspicion(analysis.evidence[:1])
+        suspicion = evidence.find_suspicion(analysis.evidence[:1], include_raw=True)
     if suspicion.score >= evidence.LIMIT / 2:
-        return verdicts.compare(analysis, status, suspicion.criterion)
+        return verdicts.describe_window(analysis, status, suspicion)
     if (
         analysis.stable.requests < MIN_BASELINE_REQUESTS
         and canary.errors > MAX_UNCOMPARED_ERROR_RATIO * canary.requests

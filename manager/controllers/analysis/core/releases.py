@@ -14,6 +14,7 @@ from skep.manager.cluster.livemetrics.core.readings import Reading, list_routers
 from skep.manager.controllers.analysis.core.judge import Action, Decision, Interval
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.endpoints.core.canary import divide_traffic
 from skep.manager.orchestration.services import canary as transitions
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 
@@ -51,7 +52,15 @@ def build_interval(
     elif not (reading.request_rates or list_routers(view)):
         reason = "the ingress router is not enabled"
     is_complete = not reading.missing_routers
-    return Interval(span_ns, reading.buckets, min(ages_ns, default=None), is_complete, reason)
+    interval = Interval(span_ns, reading.buckets, min(ages_ns, default=None), is_complete, reason)
+    return interval._replace(task_ratio=_find_task_ratio(view, service))
+
+
+def _find_task_ratio(view: View, service: Service) -> float:
+    tasks = list(filter(is_serving, view.tasks_of_service(service.id)))
+    withheld = divide_traffic(service, tasks, is_routed=True).withheld
+    is_new = [service.is_canary_task(task) for task in tasks if task.id not in withheld]
+    return is_new.count(False) / max(is_new.count(True), 1)
 
 
 def has_outdated_router(view: View) -> bool:

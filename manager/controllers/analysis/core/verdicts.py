@@ -4,31 +4,37 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import LATENCY_BOUNDS_S
-from skep.domain.rows.analysis import CanaryAnalysis, RevisionTally
+from skep.domain.rows.analysis import CanaryAnalysis
 from skep.domain.rows.canary import CanaryStatus
 from skep.manager.cluster.timeseries.core.quantiles import quantile
+from skep.manager.controllers.analysis.core.evidence import Suspicion
 
 
-def compare(analysis: CanaryAnalysis, status: CanaryStatus, bound: int | None = None) -> str:
-    """Compare the errors of both revisions, or their requests above `LATENCY_BOUNDS_S[bound]`."""
-    period = format_seconds(analysis.observed_ns)
-    if not (analysis.canary.requests or analysis.stable.requests):
+def compare(analysis: CanaryAnalysis, status: CanaryStatus) -> str:
+    """Compare the errors of both revisions over the whole release."""
+    canary, stable, period = analysis.canary, analysis.stable, format_seconds(analysis.observed_ns)
+    if not (canary.requests or stable.requests):
         return f"no requests in {period}"
-
-    def count(tally: RevisionTally) -> str:
-        bad, total = tally.errors, tally.requests
-        if bound is not None:
-            bad, total = sum(tally.latencies[bound + 1 :]), sum(tally.latencies)
-        return f"{bad} of {total} requests" + (f" ({bad / total:.1%})" if total else "")
-
-    finding = f"failed {count(analysis.canary)} in {period}"
-    if bound is not None:
-        finding = (
-            f"had a latency above {_format_ms(LATENCY_BOUNDS_S[bound])} in {count(analysis.canary)}"
-        )
     return (
-        f"revision {status.revision} {finding}, compared with {count(analysis.stable)} for "
-        f"revision {status.stable_revision}"
+        f"revision {status.revision} failed {_format_count(canary.errors, canary.requests)} in "
+        f"{period}, compared with {_format_count(stable.errors, stable.requests)} for revision "
+        f"{status.stable_revision}"
+    )
+
+
+def describe_window(analysis: CanaryAnalysis, status: CanaryStatus, suspicion: Suspicion) -> str:
+    """Compare both revisions over the requests that produced a positive score."""
+    window, bound = suspicion.window, suspicion.criterion
+    assert window is not None, suspicion
+    finding = "failed"
+    if bound is not None:
+        finding = f"had a latency above {_format_ms(LATENCY_BOUNDS_S[bound])} in"
+    return (
+        f"revision {status.revision} {finding} "
+        f"{_format_count(window.canary_bad, window.canary_requests)} in the last "
+        f"{format_seconds(analysis.observed_ns - window.since_ns)}, compared with "
+        f"{_format_count(window.stable_bad, window.stable_requests)} for revision "
+        f"{status.stable_revision}"
     )
 
 
@@ -56,6 +62,10 @@ def describe_hanging(analysis: CanaryAnalysis, status: CanaryStatus) -> str:
 def format_seconds(duration_ns: int) -> str:
     """Format a duration in whole seconds."""
     return f"{duration_ns / SECOND_NS:.0f} s"
+
+
+def _format_count(bad: int, total: int) -> str:
+    return f"{bad} of {total} requests" + (f" ({bad / total:.1%})" if total else "")
 
 
 def _format_ms(duration_s: float) -> str:

@@ -68,8 +68,8 @@ def test_verdicts_state_their_numbers() -> None:
         "7020 requests (0.0%) for revision 1; p99 latency was 5 ms, compared with 5 ms"
     )
     assert run(bad) == (
-        "10 roll back: revision 2 failed 20 of 60 requests (33.3%) in 10 s, compared with 0 of 540 "
-        "requests (0.0%) for revision 1"
+        "20 roll back: revision 2 failed 40 of 120 requests (33.3%) in the last 20 s, compared "
+        "with 0 of 1080 requests (0.0%) for revision 1"
     )
 
 
@@ -108,7 +108,7 @@ def test_busier_clients_on_the_canary_are_not_evidence() -> None:
     assert run(lambda _, n: (500, 10) if n < 2 else (50, 1)).startswith("180 promote")
 
 
-@pytest.mark.parametrize(("share", "result"), [(5, "10 roll back"), (100, "600 pause")])
+@pytest.mark.parametrize(("share", "result"), [(5, "20 roll back"), (100, "600 pause")])
 def test_extreme_shares(share: int, result: str) -> None:
     policy = replace(AUTOMATIC, steps=(CanaryStep(share=share, duration_ns=100 * SECOND_NS),))
     assert run(bad, policy).startswith(result)

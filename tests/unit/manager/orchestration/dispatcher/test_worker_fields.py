@@ -150,7 +150,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "RouteCounts": {VALIDATED: "successes errors others"},
     "BucketCounts": {
         MATCHED: "revision bucket",
-        VALIDATED: "requests errors latencies chosen_errors rejected redirects unknown",
+        VALIDATED: "requests errors latencies chosen_errors rejected redirects unknown "
+        "slow_failures",
     },
     "PathStatus": {SCALAR: "state", MATCHED: "identity"},
     "VolumeDeleted": {MATCHED: "id engine requested_at_ns", BOUNDED: "problem"},
