@@ -138,7 +138,7 @@ def measure_project(
     )
     ours, theirs = list[dict[str, float]](), list[dict[str, float]]()
     our_requests, their_requests = Counter[bool](), Counter[bool]()
-    for _ in range(effort.select(7, 3, 1)):
+    for _ in range(effort.select(5, 3, 1)):
         ours.append(_run_trial(skep, file, our_requests))
         theirs.append(_run_trial(compose, file, their_requests))
     for step, limit in LIMITS.items():
