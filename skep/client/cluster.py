@@ -454,12 +454,16 @@ class Cluster:
             remaining_s = deadline - self._caller.clock.now()
             await self._caller.clock.sleep(min(POLL_INTERVAL_S, max(0.0, remaining_s)))
 
-    async def wait_removed(self, names: Sequence[str], *, timeout_s: float) -> None:
+    async def wait_removed(
+        self, names: Sequence[str], *, timeout_s: float, progress: Progress | None = None
+    ) -> None:
         """Wait until services and their tasks have been removed.
 
         Args:
             names: Names or full IDs of the services.
             timeout_s: How long to wait.
+            progress: Called with the remaining services after each poll, and awaited if it is a
+                coroutine.
 
         Raises:
             NotConverged: A service still exists after `timeout_s`.
@@ -473,6 +477,8 @@ class Cluster:
             remaining = tuple(v for v in views if {v.service.id, v.service.name} & refs)
             if not remaining:
                 return
+            if progress is not None and (awaitable := progress(remaining)) is not None:
+                await awaitable
             if remaining_s <= 0:
                 remaining_names = ", ".join(view.service.name for view in remaining)
                 raise NotConverged(

@@ -300,7 +300,7 @@ def counts_text(view: ServiceView) -> str:
     update_message = str(update.message) if update is not None and update.state.is_active else ""
     reasons = "; ".join(filter(None, (update_message, *state.problems(view))))
     detail = f" ({reasons})" if reasons else ""
-    return f"{view.service.name} {view.running}/{view.desired}{detail}"
+    return f"{view.service.name} {state.count_text(view)}{detail}"
 
 
 # ------------------------------------------------------------------------------- timeouts

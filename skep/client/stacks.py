@@ -655,7 +655,7 @@ class Stacks(StackLifecycle):
                 deadline.
 
         Returns:
-            The stack with its services, status, verdict and warnings.
+            The stack with its services, status, verdict, warnings and URLs.
 
         Raises:
             NotFound: The stack does not exist.
@@ -685,7 +685,10 @@ class Stacks(StackLifecycle):
         Raises:
             NotFound: The stack does not exist.
         """
-        request = ListServicesRequest(stack=ref, allow_stale=allow_stale, include_stacks=True)
+        host = self._caller.current.rpartition(":")[0].strip("[]")
+        request = ListServicesRequest(
+            stack=ref, allow_stale=allow_stale, include_stacks=True, dialed_host=host
+        )
         response = await self._caller.call(
             "ListServices", request, ListServicesResponse, deadline_s=deadline_s
         )

@@ -538,7 +538,7 @@ class Cluster(Blocking[cluster.Cluster]):
     logs = iterating(cluster.Cluster.logs)
     backup = iterating(cluster.Cluster.backup)
     wait_converged = blocking(cluster.Cluster.wait_converged, callback="progress")
-    wait_removed = blocking(cluster.Cluster.wait_removed)
+    wait_removed = blocking(cluster.Cluster.wait_removed, callback="progress")
     wait_drained = blocking(cluster.Cluster.wait_drained, callback="progress")
 
     def __init__(self, inner: cluster.Cluster, loop: LoopThread) -> None:

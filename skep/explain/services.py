@@ -194,7 +194,9 @@ def lines(diagnosis: Diagnosis) -> list[str]:
 def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
     view, service = inputs.view, inputs.service
     text = f"{view.running} of {view.desired} running, revision {service.revision}"
-    if not view.desired:
+    if view.phase is Phase.COMPLETED:
+        text = text.replace(f"{view.running} of {view.desired} running", state.count_text(view))
+    elif not view.desired:
         is_global = service.spec.mode is ServiceMode.GLOBAL
         state_text = "no eligible nodes" if is_global else "scaled to 0"
         state_text = "sleeping" if service.is_sleeping else state_text

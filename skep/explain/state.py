@@ -106,6 +106,13 @@ def describe_service(view: ServiceView) -> Description:
     return Description("bad" if is_failing(view) else severity, title, "; ".join(reasons))
 
 
+def count_text(view: ServiceView) -> str:
+    """Return running and desired tasks, as in "2/3", or as in "3/3 completed" if all are done."""
+    if view.phase is Phase.COMPLETED:
+        return f"{view.completed}/{view.completed} completed"
+    return f"{view.running}/{view.desired}"
+
+
 def is_failing(view: ServiceView) -> bool:
     """Return whether a service is displayed as failing."""
     has_problems = view.phase in (Phase.STARTING, Phase.GAVE_UP) and any(

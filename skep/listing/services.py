@@ -49,9 +49,9 @@ def _port_options(port: Port) -> str:
 
 def _replicas(view: ServiceView) -> str:
     """Format running and desired tasks as Docker does, with the completed count for jobs."""
-    total = _completions(view)
+    total = None if view.phase is Phase.COMPLETED else _completions(view)
     suffix = "" if total is None else f" ({view.completed}/{total} completed)"
-    return f"{view.running}/{view.desired}{suffix}"
+    return f"{state.count_text(view)}{suffix}"
 
 
 def _completions(view: ServiceView) -> int | None:

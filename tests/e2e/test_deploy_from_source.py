@@ -103,8 +103,8 @@ def test_deploy_builds_image_and_uploads_only_changed_layers(shop: Shop) -> None
     assert shop.pages() == {"one"}
     assert sent_bytes(shop.deploy("two")) < 10_000
     assert shop.pages() == {"two"}
-    assert "unchanged shop_web" in shop.deploy("two")
-    assert "unchanged shop_web" in shop.deploy("two", "--no-build")
+    assert "stack shop is up to date" in shop.deploy("two")
+    assert "stack shop is up to date" in shop.deploy("two", "--no-build")
     names = [tag.rpartition(":")[0] for tag in shop.tags()]
     assert names == ["shop-web", "skep.internal/shop/web", "skep.internal/shop/web"]
     (row,) = shop.cluster.rows("image", "ls")[:1]

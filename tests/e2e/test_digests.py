@@ -90,10 +90,10 @@ def test_tasks_run_digest_resolved_at_deploy_time(
         docker.call("POST", f"/images/create?fromImage={registry.server}/web&tag=1")
         cluster.skep("service", "scale", "shop_web=3", within_s=WITHIN_S)
         assert running() == [old.id] * 3
-        assert "unchanged shop_web" in deploy(name, 3, "--resolve-image", "changed")
+        assert "stack shop is up to date" in deploy(name, 3, "--resolve-image", "changed")
         assert "updated shop_web" in deploy(name, 3)
         assert (running(), inspected_image()) == ([new.id] * 3, f"{name}@{new.digest}")
-        assert "unchanged shop_web" in deploy(name, 3)
+        assert "stack shop is up to date" in deploy(name, 3)
         assert {row["image"] for row in cluster.rows("service", "ls")} == {name}
         cluster.skep("service", "rollback", "shop_web", within_s=WITHIN_S)
         assert (running(), inspected_image()) == ([old.id] * 3, f"{name}@{old.digest}")

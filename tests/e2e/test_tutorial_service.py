@@ -119,7 +119,6 @@ def create_service(swarm: Swarm) -> None:
         *("--update-monitor", "200ms", "--rollback-monitor", "200ms", *swarm.first),
     )
     assert result.returncode == 0, result.stderr
-    assert "1/1: running" in result.stderr
     assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
 
 

@@ -35,7 +35,8 @@ def test_stack_evolves_through_successive_files(course: Course) -> None:
 
 def deploy_without_deploy_section(course: Course) -> None:
     output = course.deploy_and_wait("todo", "todo-list/v1.yml")
-    assert output.startswith(f"created network todo_default\ncreated {WEB}\n")
+    assert output.startswith("created network todo_default\n")
+    assert f"\ncreated {WEB}\n" in output
     assert [row[:2] for row in course.rows("stack", "ls")] == [["todo", "1"]]
     (service,) = course.rows("stack", "services", "todo")
     assert service[1:6] == [WEB, "replicated", "1/1", "diamol/ch06-todo-list", "*:8080->80/tcp"]

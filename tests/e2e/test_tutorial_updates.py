@@ -5,11 +5,17 @@ It covers merged stack files, health checks, update parallelism and order, and a
 
 from __future__ import annotations
 
+import contextlib
 import re
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from skep.cli.views.convergence import progress_line
+from skep.client.cluster import POLL_INTERVAL_S
 from tests.support.course import Course, file_of, in_containers
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import IS_LONG
@@ -58,9 +64,10 @@ def deploy_merged_files(course: Course, merged: Path) -> None:
 
 
 def update_one_task_at_a_time(course: Course) -> None:
-    progress = course.deploy_and_wait("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
+    with record_progress(course, API) as progress:
+        course.deploy_and_wait("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
     # If the file specifies no order, a service without storage is updated start-first.
-    assert progress_extremes(progress, API) == (1, 6)
+    assert progress_extremes(progress) == (1, 6)
     check = inspect_section(course, WEB, "Task")["Health check"]
     assert check == "image default, every 2s, unhealthy after 3 failures"
     images = [row[2] for row in course.rows("service", "ps", API)]
@@ -68,17 +75,19 @@ def update_one_task_at_a_time(course: Course) -> None:
 
 
 def check_update_uses_its_new_policy(course: Course) -> None:
-    progress = course.deploy_and_wait("numbers", APP, PROD, CHECKS, UPDATES, "numbers/v3.yml")
-    assert progress_extremes(progress, API) == (3, 6)
+    with record_progress(course, API) as progress:
+        course.deploy_and_wait("numbers", APP, PROD, CHECKS, UPDATES, "numbers/v3.yml")
+    assert progress_extremes(progress) == (3, 6)
     policy = inspect_section(course, API, "UpdateConfig")
     assert (policy["Parallelism"], policy["Order"]) == ("3", "start-first")
     assert inspect_section(course, API, "UpdateStatus")["State"] == "completed"
 
 
 def check_bad_release_rolls_back(course: Course, *files: str) -> None:
-    result = course.deploy("numbers", *files)
+    with record_progress(course, API) as progress:
+        result = course.deploy("numbers", *files)
     assert result.returncode == ROLLED_BACK, result.stderr
-    assert progress_extremes(result.stderr, API) == (3, 6)
+    assert progress_extremes(progress) == (3, 6)
     status = inspect_section(course, API, "UpdateStatus")
     assert status["State"] == "rolled back"
     prefix = r"rollback completed \(update rolled back due to failure or early termination of task "
@@ -99,10 +108,9 @@ def deploy_utf16_file(course: Course, full: Path) -> None:
 
 def test_gallery_updates_in_pairs_and_survives_drain(course: Course) -> None:
     course.deploy_and_wait("gallery", "image-gallery/chapter14.yml")
-    progress = course.deploy_and_wait(
-        "gallery", "image-gallery/chapter14.yml", "image-gallery/v2.yml"
-    )
-    assert progress_extremes(progress, IMAGES) == (2, 4)
+    with record_progress(course, IMAGES) as progress:
+        course.deploy_and_wait("gallery", "image-gallery/chapter14.yml", "image-gallery/v2.yml")
+    assert progress_extremes(progress) == (2, 4)
     update, rollback = (
         inspect_section(course, IMAGES, f"{name}Config") for name in ("Update", "Rollback")
     )
@@ -128,13 +136,29 @@ def drain_and_reactivate_node(course: Course) -> None:
 # ------------------------------------------------------------------------------- helpers
 
 
-def progress_extremes(progress: str, service: str) -> tuple[int, int]:
-    """Return the most tasks in flight and the fewest running slots in a service's update
-    progress.
-    """
-    matches = [
-        PROGRESS.search(line) for line in progress.splitlines() if line.startswith(f"{service}:")
-    ]
+@contextlib.contextmanager
+def record_progress(course: Course, service: str) -> Iterator[list[str]]:
+    """Collect the progress lines that a terminal would show for a service."""
+    lines: list[str] = []
+    sdk, is_finished = course.net.cluster.sdk, threading.Event()
+
+    def poll() -> None:
+        while not is_finished.wait(POLL_INTERVAL_S):
+            view = sdk.services.get(service)
+            lines.append(progress_line(view, tasks=sdk.tasks.list(service=service)))
+
+    with ThreadPoolExecutor(1) as pool:
+        polling = pool.submit(poll)
+        try:
+            yield lines
+        finally:
+            is_finished.set()
+        polling.result()
+
+
+def progress_extremes(progress: list[str]) -> tuple[int, int]:
+    """Return the most tasks in flight and the fewest running slots in an update's progress."""
+    matches = map(PROGRESS.search, progress)
     steps = [(int(match[1] or 0), int(match[2])) for match in matches if match]
     return max(step[0] for step in steps), min(step[1] for step in steps)
 

@@ -256,7 +256,7 @@ def nothing_changed(deployer: Deployer) -> None:
     deployer.events()
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == []
-    assert "unchanged s_job (completed" in deployer.output
+    assert "s_job" not in deployer.output
 
 
 @case("g28")

@@ -42,6 +42,7 @@ from skep.manager.workloads.resources.core.quotas import UsageIndex
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import with_phase
 from skep.manager.workloads.resources.core.status_cache import StatusCache
+from skep.manager.workloads.resources.core.urls import UrlFinder
 from skep.manager.workloads.stacks.core import oneoffs
 from skep.manager.workloads.stacks.core.docker_stacks import find_failure
 from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
@@ -189,6 +190,10 @@ class Reads:
             replace(stackstatus.evaluate(stack, groups.get(stack.id, ())), services=())
             async for stack in with_pauses(self._env, stacks)
         ]
+        if ref is not None:
+            finder = UrlFinder(self._tables, request.dialed_host)
+            urls = finder.list_urls(view.service for view in response.services)
+            views = [replace(view, urls=urls) for view in views]
         return replace(response, stacks=tuple(views))
 
     async def _shared_list(self, stack: str | None) -> control.ListServicesResponse:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from skep import client
+from skep.cli.cluster.rollout_progress import RolloutProgress
 from skep.cli.cluster.session import POLL_INTERVAL_S
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.terminal import output
@@ -74,19 +75,15 @@ async def converge(
         Failure: The services did not converge. Includes recent logs of failing tasks and next
             steps.
     """
-    progress = Progress(quiet=quiet)
+    progress = RolloutProgress(cluster, quiet=quiet)
     leftovers = (
         None if limits.leftover_s is None else StallDetector(limits.leftover_s, cluster.clock)
     )
 
     async def report(views: tuple[ServiceView, ...]) -> None:
-        if not quiet:
-            await show(views)
+        await progress.show(views, stable_s)
         if leftovers is not None:
             leftovers.check(views)
-
-    async def show(views: tuple[ServiceView, ...]) -> None:
-        progress.lines(await progress_lines(cluster, views, stable_s))
 
     try:
         views = await cluster.wait_converged(
@@ -99,16 +96,30 @@ async def converge(
     except _WAIT_FAILURES as error:
         raise await explain_failure(cluster, error) from None
     finally:
-        progress.keep()
-    progress.done(convergence.converged_summary(views))
-    notes = convergence.release_notes(views)
-    for line in (*notes, *convergence.warnings(views), *convergence.kill_warnings(views)):
-        output.note(line)
-    await warn_of_skipped_nodes(cluster, views)
+        progress.display.keep()
+    await print_warnings(cluster, views, views)
+    print_outcome(progress.display, convergence.converged_summary(views), views)
     return views
 
 
-async def warn_of_skipped_nodes(cluster: Cluster, views: Iterable[ServiceView]) -> None:
+async def print_warnings(
+    cluster: Cluster, converged: Sequence[ServiceView], changed: Sequence[ServiceView]
+) -> None:
+    """Print the verdicts and warnings that precede the outcome of a rollout."""
+    verdicts = convergence.release_notes(v for v in changed if not v.is_awaiting_promotion)
+    for line in (*verdicts, *convergence.warnings(converged), *convergence.kill_warnings(changed)):
+        output.note(line)
+    await _warn_of_skipped_nodes(cluster, converged)
+
+
+def print_outcome(display: Progress, summary: str, views: Sequence[ServiceView]) -> None:
+    """Print the outcome of a rollout, and the next steps for the services that await promotion."""
+    display.done(summary)
+    for line in convergence.release_notes(view for view in views if view.is_awaiting_promotion):
+        output.note(line)
+
+
+async def _warn_of_skipped_nodes(cluster: Cluster, views: Iterable[ServiceView]) -> None:
     """Warn about global services that have converged without the nodes that cannot encrypt."""
     services = (view.service for view in views if not view.service.is_stopped)
     specs = [service.spec for service in services if encryption.may_skip_nodes(service.spec)]
@@ -127,25 +138,6 @@ async def warn_of_skipped_nodes(cluster: Cluster, views: Iterable[ServiceView]) 
             count = pluralize(len(skipped), "node")
             reason = encryption.describe_missing_encryption(skipped)
             output.warn(f"{spec.name} cannot use its encrypted network on {count}: {reason}")
-
-
-async def progress_lines(
-    cluster: Cluster, views: Iterable[ServiceView], stable_s: float = 0.0
-) -> list[str]:
-    """Return a progress line for each service."""
-    lines = []
-    for view in views:
-        tasks = await _tasks(cluster, view) if convergence.is_changing(view) else ()
-        lines.append(convergence.progress_line(view, stable_s, tasks))
-    return lines
-
-
-async def _tasks(cluster: Cluster, view: ServiceView) -> tuple[Task, ...]:
-    try:
-        return await cluster.tasks.list(service=view.service.id)
-    except client.ClientError:
-        # The tasks are only needed for the progress line, so keep waiting.
-        return ()
 
 
 async def compute_limits(

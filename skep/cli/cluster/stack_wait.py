@@ -5,28 +5,30 @@ from __future__ import annotations
 import contextlib
 
 from skep import client
+from skep.cli.cluster import storage_notes
+from skep.cli.cluster.rollout_progress import RolloutProgress, Status
 from skep.cli.cluster.service_wait import (
     WaitLimits,
     explain_failure,
-    progress_lines,
-    warn_of_skipped_nodes,
+    print_outcome,
+    print_warnings,
 )
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
-from skep.cli.terminal.output import Progress
 from skep.cli.views import convergence
+from skep.cli.views.deploy import REMOVED, Changes
 from skep.client import Cluster, NotFound
 from skep.client.convergence import is_stalled
 from skep.client.wait import default_timeout_s, timeout_error
-from skep.domain.base import SECOND_NS
-from skep.domain.messages.control import DeployStackResponse, StackView
+from skep.domain.messages.control import DeployStackResponse, ServiceView, StackView
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import RunState
-from skep.domain.stackstatus import is_superseded
+from skep.domain.stackstatus import is_automatic_rollback, is_settled, is_superseded
+from skep.explain.stacks import failure as failure_of
 from skep.explain.stacks import warning_lines
-from skep.explain.text import ago, format_duration, printable
+from skep.explain.text import format_duration, format_time, printable
 
 
 async def wait(  # noqa: PLR0913 - three are options
@@ -45,7 +47,7 @@ async def wait(  # noqa: PLR0913 - three are options
     Raises:
         Failure: The rollout failed or timed out.
     """
-    reporter = _Reporter(cluster, limits, stable_s, quiet=quiet)
+    reporter = Reporter(cluster, Changes(stack, deploy), limits, stable_s, quiet=quiet)
     timeout_s = limits.total_s
     is_updating = stack.update is not None and stack.update.state.is_active
     if limits.is_default and (is_updating or deploy is None):
@@ -60,83 +62,155 @@ async def wait(  # noqa: PLR0913 - three are options
             revision=None if deploy is None else stack.revision,
             pause_for_budget=limits.is_default,
         )
+        reporter.close()
     except client.WaitError as error:
         raise await _explain(cluster, error, reporter.stack or stack, deploy) from None
     finally:
-        reporter.progress.keep()
-    if deploy is not None and is_superseded(view.stack, stack.revision):
-        reporter.progress.done(
-            f"verify: revision {stack.revision} completed; "
-            f"revision {view.stack.revision} has been deployed since"
-        )
-        return view
-    if awaiting := view.select(view.awaiting_promotion):
-        reporter.progress.done(convergence.converged_summary(awaiting))
-        blocked = (f"{name} is deployed after the promotion" for name in view.waiting)
-        for line in (*convergence.release_notes(awaiting), *blocked):
-            output.note(line)
-        return view
-    tolerated = {warning.service for warning in view.warnings}
-    converged = [
-        service
-        for service in view.services
-        if service.phase is not Phase.REMOVING and service.service.name not in tolerated
-    ]
-    if deploy is not None:
-        positions = {spec.name: index for index, spec in enumerate(stack.spec.services)}
-        converged = [service for service in converged if service.service.name in positions]
-        converged.sort(key=lambda service: positions[service.service.name])
-    is_degraded = bool(tolerated) and not converged
-    summary = f"verify: revision {view.stack.revision} completed with warnings"
-    reporter.progress.done(summary if is_degraded else convergence.converged_summary(converged))
-    unchanged = () if deploy is None else deploy.unchanged
-    changed = [service for service in view.services if service.service.name not in unchanged]
-    notes = convergence.release_notes(changed)
-    for line in (*notes, *convergence.warnings(converged), *convergence.kill_warnings(changed)):
-        output.note(line)
-    await warn_of_skipped_nodes(cluster, converged)
-    for line in warning_lines(view):
-        output.note(printable(f"skep: warning: {line}"))
-    watch = view.stack.active_watch
-    if deploy is not None and not quiet and watch and watch.started_at_ns >= stack.updated_at_ns:
-        duration = format_duration(watch.ends_at_ns - watch.started_at_ns)
-        if watch.can_act:
-            output.note(f"revision {watch.revision} is watched for crash loops for {duration}")
+        reporter.progress.display.keep()
+    await _conclude(cluster, reporter, view, stack, deploy)
     return view
 
 
-class _Reporter:
+async def _conclude(
+    cluster: Cluster,
+    reporter: Reporter,
+    view: StackView,
+    stack: Stack,
+    deploy: DeployStackResponse | None,
+) -> None:
+    """Wait for the pruned services, and print the warnings and then the outcome."""
+    display, changes = reporter.progress.display, reporter.changes
+    if deploy is not None and is_superseded(view.stack, stack.revision):
+        display.done(
+            f"verify: revision {stack.revision} completed; "
+            f"revision {view.stack.revision} has been deployed since"
+        )
+        return
+    await _print_notes(cluster, view, deploy)
+    if awaiting := view.select(view.awaiting_promotion):
+        for name in view.waiting:
+            output.note(f"{name} is deployed after the promotion")
+        for name in changes.removed:
+            output.note(f"{name} is removed after the promotion")
+        print_outcome(display, convergence.converged_summary(awaiting), awaiting)
+        return
+    if changes.removed and view.stack.revision == stack.revision:
+        await reporter.wait_until_removed()
+    if deploy is not None:
+        await storage_notes.print_unmounted(cluster, stack.spec)
+    watch = view.stack.active_watch
+    is_new = changes.finished and watch is not None and watch.started_at_ns >= stack.updated_at_ns
+    if deploy is not None and not reporter.quiet and watch and is_new and watch.can_act:
+        duration = format_duration(watch.ends_at_ns - watch.started_at_ns)
+        output.note(f"revision {watch.revision} is watched for crash loops for {duration}")
+    display.done(changes.summarize(view, is_deploy=deploy is not None))
+
+
+async def _print_notes(
+    cluster: Cluster, view: StackView, deploy: DeployStackResponse | None
+) -> None:
+    """Print the warnings and notes that precede the outcome."""
+    excluded = {warning.service for warning in view.warnings} | set(view.waiting)
+    declared = {spec.name for spec in view.stack.spec.services}
+    converged = [
+        item
+        for item in view.services
+        if item.phase is not Phase.REMOVING
+        and item.service.name not in excluded
+        and (deploy is None or item.service.name in declared)
+    ]
+    unchanged = () if deploy is None else deploy.unchanged
+    changed = [item for item in view.services if item.service.name not in unchanged]
+    await print_warnings(cluster, converged, changed)
+    for line in warning_lines(view):
+        output.warn(printable(line))
+    if deploy is not None:
+        await print_retention_notes(cluster, deploy)
+
+
+async def print_retention_notes(cluster: Cluster, deploy: DeployStackResponse) -> None:
+    """Print what happens to the anonymous volumes of a deploy, and when a preview expires."""
+    stack, names = deploy.stack, (*deploy.created, *deploy.updated)
+    await storage_notes.print_anonymous(
+        cluster, [spec for spec in stack.spec.services if spec.name in names]
+    )
+    if stack.expires_at_ns is not None:
+        output.note(
+            f"{stack.name} and its volumes will be removed at {format_time(stack.expires_at_ns)} "
+            "unless it is redeployed"
+        )
+
+
+class Reporter:
     """Displays a stack's progress, and detects stalls while no update is active."""
 
     def __init__(
-        self, cluster: Cluster, limits: WaitLimits, stable_s: float, *, quiet: bool
+        self,
+        cluster: Cluster,
+        changes: Changes,
+        limits: WaitLimits,
+        stable_s: float = 0.0,
+        *,
+        quiet: bool,
     ) -> None:
-        self.progress = Progress(quiet=quiet)
+        self.progress = RolloutProgress(cluster, quiet=quiet)
+        self.changes = changes
+        self.quiet = quiet
         self.stack: Stack | None = None
         self._cluster = cluster
-        self._stuck_limit_s = limits.leftover_s
+        self._limits = limits
         self._stable_s = stable_s
-        self._quiet = quiet
         self._started = self._unstuck_at = cluster.clock.now()
 
     async def report(self, view: StackView) -> None:
-        """Display the stack's current progress. Raises NotConverged if it has stalled for too
-        long.
-        """
+        """Display the stack's progress. Raises NotConverged if it has stalled for too long."""
         self.stack, update, now = view.stack, view.stack.update, self._cluster.clock.now()
         active = update if update is not None and update.state.is_active else None
-        if not self._quiet:
-            changes = () if active is None else active.services
-            waiting = {change.name: change.message for change in changes if change.message}
-            moving = (service for service in view.services if service.service.name not in waiting)
-            lines = await progress_lines(self._cluster, moving, 0.0 if active else self._stable_s)
-            lines += [printable(f"{name}: {reason}") for name, reason in waiting.items()]
-            self.progress.lines(lines)
+        for line in self.changes.observe(view):
+            self.progress.note(line)
+        changes = () if active is None else active.services
+        waiting = {change.name: change.message for change in changes if change.message}
+        extra = [
+            Status(printable(f"{name}: {reason}"), name, is_secondary=True)
+            for name, reason in waiting.items()
+        ]
+        is_rollback = active is not None and is_automatic_rollback(active)
+        if active is not None and is_rollback:
+            text = f"rolling back stack {view.stack.name}: {failure_of(active)}"
+            extra.append(Status(printable(text), active.state, is_urgent=True))
+        moving = (
+            item
+            for item in view.services
+            if item.service.name not in waiting
+            and not (is_settled(item) and item.service.name not in self.changes.pending)
+            # The stack's line reports the rollback.
+            and not (is_rollback and not self.progress.display.is_terminal)
+        )
+        await self.progress.show(moving, 0.0 if active else self._stable_s, extra)
         # The manager enforces the deadlines of an active update, so never treat one as stalled.
         if active or not view.causes or not all(map(is_stalled, view.select(view.causes))):
             self._unstuck_at = now
-        elif self._stuck_limit_s is not None and now - self._unstuck_at >= self._stuck_limit_s:
+        elif (limit_s := self._limits.leftover_s) is not None and now - self._unstuck_at >= limit_s:
             raise timeout_error(view, round(now - self._started))
+
+    def close(self) -> None:
+        """Erase the progress lines."""
+        self.progress.display.done()
+
+    async def wait_until_removed(self) -> None:
+        """Wait until the pruned services are gone. Raises NotConverged on timeout."""
+        names = self.changes.removed
+
+        async def report(remaining: tuple[ServiceView, ...]) -> None:
+            await self.progress.show(remaining)
+
+        try:
+            await self._cluster.wait_removed(names, timeout_s=self._limits.total_s, progress=report)
+        finally:
+            self.close()
+        for name in names:
+            self.changes.finished[name] = REMOVED
+            output.note(f"{REMOVED} {name}")
 
 
 async def _explain(
@@ -189,22 +263,3 @@ async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...
             ):
                 notes.append(f"job {name} already completed; its effects are not rolled back")
     return tuple(notes)
-
-
-async def completed_job_suffixes(cluster: Cluster, response: DeployStackResponse) -> dict[str, str]:
-    """Return a suffix, such as "(completed ...)", for each completed job.
-
-    Only jobs that the deploy left unchanged are included.
-    """
-    suffixes = {}
-    for spec in response.stack.spec.services:
-        if spec.mode.is_job and spec.name in response.unchanged:
-            run = (await cluster.services.get(spec.name)).service.latest_run
-            if (
-                run is not None
-                and run.state is RunState.COMPLETE
-                and run.finished_at_ns is not None
-            ):
-                when = ago(run.finished_at_ns / SECOND_NS)
-                suffixes[spec.name] = f" (completed {when}, not run again)"
-    return suffixes

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from skep.cli.cluster import service_wait, session, stack_wait
 from skep.cli.parser.canary import CanaryOptions
 from skep.cli.terminal import output
+from skep.cli.views.deploy import Changes, url_lines
 from skep.client import Cluster, RolledBack
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -24,7 +27,9 @@ async def promote(cluster: Cluster, options: CanaryOptions) -> None:
         await _converge(cluster, service, options)
         return
     limits = await service_wait.compute_limits(cluster, options.timeout, stack.spec.services)
-    await stack_wait.wait(cluster, stack, limits, stable_s=0.0, quiet=options.quiet)
+    view = await stack_wait.wait(cluster, stack, limits, stable_s=0.0, quiet=options.quiet)
+    for line in () if options.quiet else url_lines(view):
+        output.note(line)  # Stdout has only the service's name.
 
 
 @session.on_cluster
@@ -37,8 +42,12 @@ async def abort(cluster: Cluster, options: CanaryOptions) -> None:
         return
     if stack is not None:
         limits = await service_wait.compute_limits(cluster, options.timeout, stack.spec.services)
+        reporter = stack_wait.Reporter(cluster, Changes(stack, None), limits, quiet=options.quiet)
         try:
-            await cluster.stacks.wait(stack.id, timeout_s=limits.total_s)
+            with contextlib.closing(reporter):
+                await cluster.stacks.wait(
+                    stack.id, timeout_s=limits.total_s, progress=reporter.report
+                )
         except RolledBack as error:
             update = (await cluster.stacks.get(stack.id)).update
             if update is not None and update.state.is_paused:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.cluster import session
-from skep.cli.commands.stack import deploy_and_wait, stack_sources
+from skep.cli.commands.stack import deploy_and_wait, print_urls, stack_sources
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.stack_loading import stack_reader
 from skep.cli.parser.stack import StackPromoteOptions
@@ -30,6 +30,6 @@ def promote(options: StackPromoteOptions) -> None:
         if read is not None:
             engine = (await cluster.info()).cluster.default_engine
             stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
-        await deploy_and_wait(cluster, stack, options, promotion=promotion)
+        print_urls(await deploy_and_wait(cluster, stack, options, promotion=promotion))
 
     session.run(options, script)

@@ -10,7 +10,7 @@ from skep import stackfile
 from skep.cli.cluster import deletion, session
 from skep.cli.commands.history import colorize
 from skep.cli.commands.plan import make_planner
-from skep.cli.commands.stack import report_and_wait
+from skep.cli.commands.stack import print_urls, report_and_wait
 from skep.cli.errors import Failure
 from skep.cli.parser.stack import (
     StackDiffOptions,
@@ -158,7 +158,7 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
             options.ref, revision, force=True, message=options.message
         )
     output.note(f"rolling back {response.stack.name} as revision {response.stack.revision}")
-    await report_and_wait(cluster, response, options)
+    print_urls(await report_and_wait(cluster, response, options))
 
 
 def _get_revision(

@@ -29,11 +29,19 @@ from skep.cli.parser.stack import (
 )
 from skep.cli.terminal import output
 from skep.cli.views import shown
+from skep.cli.views.deploy import Changes, url_lines
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
 from skep.client.adapters.stackfiles import STDIN
 from skep.domain.base import replace
-from skep.domain.messages.control import DeployStackResponse, OverrideScope, Promotion, ResolveImage
+from skep.domain.messages.control import (
+    DeployStackResponse,
+    OverrideScope,
+    Promotion,
+    ResolveImage,
+    StackVerdict,
+    StackView,
+)
 from skep.domain.messages.files import VolumeView
 from skep.domain.spec.service import DOCKER
 from skep.explain import images
@@ -71,9 +79,8 @@ def deploy(options: StackDeployOptions) -> None:
 
             await build_only(cluster, stack, quiet=options.quiet)
             return
-        response = await deploy_and_wait(cluster, stack, options, read_checkout(sources.paths[0]))
-        if response.stack.expires_at_ns is not None:
-            await preview.report(cluster, response.stack)
+        checkout = read_checkout(sources.paths[0])
+        print_urls(await deploy_and_wait(cluster, stack, options, checkout))
 
     session.run(options, script)
 
@@ -109,8 +116,8 @@ async def deploy_and_wait(
     checkout: Checkout = NO_CHECKOUT,
     *,
     promotion: Promotion | None = None,
-) -> DeployStackResponse:
-    """Deploy a stack, print the changes, and wait for it to converge."""
+) -> StackView:
+    """Deploy a stack, wait for it to converge, and print the changes and the outcome."""
     reuses_images = options.keep_images or promotion is not None
     if stack.builds and not reuses_images:
         from skep.cli.cluster.image_progress import prepare_images
@@ -153,14 +160,19 @@ async def deploy_and_wait(
     _note(f"removed {name}" for name in sorted(before - after))
     if resolve_image is ResolveImage.NEVER:
         response = replace(response, image_problems=())
-    await report_and_wait(cluster, response, options)
-    return response
+    return await report_and_wait(cluster, response, options)
+
+
+def print_urls(view: StackView) -> None:
+    """Print a stack's URLs to stdout."""
+    for line in url_lines(view):
+        print(line)
 
 
 async def report_and_wait(
     cluster: Cluster, response: DeployStackResponse, options: RolloutOptions
-) -> None:
-    """Print the changes made by a deploy, and wait for the stack to converge."""
+) -> StackView:
+    """Print a deploy's warnings, then each change as it finishes, and then the outcome."""
     if options.ignore_budget:
         stack, selected = (
             response.stack,
@@ -171,23 +183,39 @@ async def report_and_wait(
         await cluster.budgets.override(
             OverrideScope.STACK, stack.id, revision=stack.revision, services=selected
         )
+    await _print_plan(cluster, response)
+    stack = response.stack
+    if options.detach:
+        started = list(Changes(stack, response).list_started())
+        _note(started)
+        await stack_wait.print_retention_notes(cluster, response)
+        view = await cluster.stacks.status(stack.id)
+        outcome = f"stack {stack.name} is up to date at revision {stack.revision}"
+        if started or view.verdict is not StackVerdict.SUCCEEDED:
+            state = "is rolling out" if started else "is unchanged, but has not converged"
+            outcome = (
+                f"revision {stack.revision} {state}; to wait for it: skep stack wait {stack.name}"
+            )
+        output.note(outcome)
+        return view
+    # Only updated services extend the timeout, because new services have no tasks to replace.
+    updated = [spec for spec in stack.spec.services if spec.name in response.updated]
+    limits = await service_wait.compute_limits(cluster, options.timeout, updated)
+    return await stack_wait.wait(
+        cluster, stack, limits, stable_s=0.0, quiet=options.quiet, deploy=response
+    )
+
+
+async def _print_plan(cluster: Cluster, response: DeployStackResponse) -> None:
+    """Print what a user should know before a deploy's rollout."""
     for name in response.networks_created:
         output.note(f"created network {name}")
-    suffixes = await stack_wait.completed_job_suffixes(cluster, response)
-    for action, names in (
-        ("created", response.created),
-        ("updated", response.updated),
-        ("unchanged", response.unchanged),
-        ("removed", response.removed),
-    ):
-        for name in names:
-            output.note(f"{action} {name}{suffixes.get(name, '')}")
     for handover in response.handovers:
         output.note(describe_handover(handover))
     for scaled in response.scaled_down:
         output.note(
-            f"scaled {scaled.name} down from {scaled.before} to {scaled.after} to match the stack "
-            "file; omit 'replicas' to keep the current count"
+            f"scaling {scaled.name} down from {scaled.before} to {scaled.after} to match the "
+            "stack file; omit 'replicas' to keep the current count"
         )
     _note(f"skep: {note}" for note in response.data_notes)
     _note(images.warnings(response.stack.spec.services, dict(response.image_problems)))
@@ -208,18 +236,6 @@ async def report_and_wait(
         output.note(f"kept {name}, which is no longer in the stack; use --prune to remove it")
     for name in response.retained_jobs:
         output.note(f"job {name} is not run by a rollback; its effects are not undone")
-    if not options.detach:
-        # Only updated services extend the timeout, because new services have no tasks to replace.
-        changed = [service for service in services if service.name in response.updated]
-        limits = await service_wait.compute_limits(cluster, options.timeout, changed)
-        view = await stack_wait.wait(
-            cluster, response.stack, limits, stable_s=0.0, quiet=options.quiet, deploy=response
-        )
-        if response.removed and not view.awaiting_promotion:
-            removed = {name: name for name in response.removed}
-            await service_wait.wait_until_removed(cluster, removed, limits.total_s)
-        await storage_notes.print_unmounted(cluster, response.stack.spec)
-    await storage_notes.print_anonymous(cluster, modified)
 
 
 def _note(lines: Iterable[str]) -> None:

@@ -52,6 +52,11 @@ def warn(text: str) -> None:
     note(f"skep: warning: {text}")
 
 
+def can_redraw() -> bool:
+    """Return whether stderr is a terminal that can update lines in place."""
+    return sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
+
+
 class Progress:
     """A progress display on stderr.
 
@@ -61,8 +66,8 @@ class Progress:
 
     def __init__(self, *, quiet: bool = False) -> None:
         self._quiet = quiet
-        self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
-        self._use_color = self._is_terminal and not os.environ.get("NO_COLOR")
+        self.is_terminal = can_redraw()
+        self._use_color = self.is_terminal and not os.environ.get("NO_COLOR")
         self._last: list[str] = []
         self._drawn = 0
 
@@ -75,12 +80,21 @@ class Progress:
         previous, self._last = self._last, list(texts)
         if self._quiet or previous == self._last:
             return
-        if self._is_terminal:
+        if self.is_terminal:
             self._draw()
             return
         for new, old in itertools.zip_longest(self._last, previous):
             if new is not None and new != old:
                 note(new)
+
+    def note(self, text: str) -> None:
+        """Print a permanent line above the progress lines, even in quiet mode."""
+        if self._drawn:
+            print(self._to_top(), end="", file=sys.stderr, flush=True)
+        note(text)
+        if self._drawn:
+            self._drawn = 0
+            self._draw()
 
     def keep(self) -> None:
         """Leave the current lines on the screen instead of erasing them."""

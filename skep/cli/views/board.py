@@ -213,7 +213,7 @@ def _services(state: State) -> list[Row]:
     for view in ordered:
         style, status = state_words.status_line(view)
         tasks = _by_state(live.get(view.service.id, []))
-        running = f"{view.running}/{view.desired}"
+        running = state_words.count_text(view)
         used = _used(state.services, view.service.name)
         rows.append((style, (view.service.name, running, *used, tasks, status)))
     return rows

@@ -55,6 +55,8 @@ def progress_line(view: ServiceView, stable_s: float = 0.0, tasks: Sequence[Task
         return printable(f"{name}: {'; '.join((release, *state.problems(view)))}")
     if update is not None and is_changing(view):
         return printable(f"{name}: {_update_text(view, update, tasks)}")
+    if view.phase is Phase.COMPLETED:
+        return f"{name} {state.count_text(view)}"
     is_watched = view.is_converged and view.running and stable_s
     watched = f", monitoring for {stable_s:g} s" if is_watched else ""
     return printable(f"{name} {view.running}/{view.desired}: {_status_text(view)}{watched}")
@@ -86,7 +88,7 @@ def _status_text(view: ServiceView) -> str:
 
 
 def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task]) -> str:
-    updated, in_flight, old = _update_counts(view, tasks)
+    updated, in_flight, old = count_updates(view, tasks)
     failed = f", {len(update.failed_slots)} failed" if update.failed_slots else ""
     moving = f" ({in_flight} in flight)" if in_flight else ""
     is_all = updated >= view.desired and not in_flight and not old
@@ -103,7 +105,7 @@ def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task])
     return f"{rollback_text}{suffix}{f': {update.reason}' if update.reason else ''}"
 
 
-def _update_counts(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
+def count_updates(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
     """Count the updated slots, the slots with a starting task, and the remaining old tasks."""
     current = [task for task in tasks if task.revision == view.service.task_revision]
     healthy = {task.slot for task in current if task.is_wanted and task.status.is_available}
@@ -131,7 +133,7 @@ def _count_text(view: ServiceView) -> str:
         return "stopped"
     if view.service.is_sleeping:
         return "sleeping"
-    return "done" if is_done(view) else f"{view.running}/{view.desired}"
+    return state.count_text(view)
 
 
 def is_done(view: ServiceView) -> bool:

@@ -317,6 +317,8 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
     """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
     page_token: str = ""
     """The `next_page_token` of the previous page."""
+    dialed_host: str = ""
+    """The IP address at which the client reaches a manager. `StackView.urls` prefer it."""
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -417,6 +419,16 @@ class StackWarning(Struct, frozen=True, kw_only=True):
     service: str
 
 
+class ServiceUrl(Struct, frozen=True, kw_only=True):
+    """The address of one of a service's routes or published ports."""
+
+    service: str
+    url: str
+    """The scheme is "tcp" or "udp" for a port that is not expected to serve HTTP."""
+    caveat: str = ""
+    """Why the URL may not work for the caller, such as "only from a node"."""
+
+
 class StackView(Struct, frozen=True, kw_only=True):
     """A stack and its status, as computed by the manager."""
 
@@ -436,6 +448,8 @@ class StackView(Struct, frozen=True, kw_only=True):
     """The stack's services. Omitted in a `ListServicesResponse`, which already lists them."""
     awaiting_promotion: tuple[str, ...] = ()
     """If the stack makes no more progress until a user promotes services, their names."""
+    urls: tuple[ServiceUrl, ...] = ()
+    """Where the caller can reach the services. Omitted in a list of all stacks."""
 
     def select(self, names: Collection[str]) -> tuple[ServiceView, ...]:
         """Return the stack's services with these names."""

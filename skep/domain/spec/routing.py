@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from skep.domain.base import Pairs, Struct, pairs
-from skep.domain.spec.rules import alternatives, rule_of
+from skep.domain.spec.rules import alternatives, key_of, rule_of
 from skep.domain.spec.service import ExposedPort, HttpRoute, Port, Protocol, RouteTls, ServiceSpec
 
 # The router's entry points, on ports 80 and 443.
@@ -34,6 +34,7 @@ _ROUTERS, _SERVICES = ("http", "routers"), ("http", "services")
 # Ignored, because Skep selects the healthy tasks itself.
 _OWN_BALANCING = frozenset(("healthcheck", "swarm", "passivehealthcheck"))
 _HOST = re.compile(r"\bHost(?:Header)?\(([^)]*)\)")
+_ENTRY = re.compile(r"Host\(`([\w.-]+)`\)(?: && Path(?:Prefix)?\(`(/[^`{\s]*)`\))?")
 _QUOTED = re.compile(r"[`\"]([^`\"]+)[`\"]")
 # Detects Traefik 2 syntax: matchers with several values, placeholders in braces, and old matcher
 # names.
@@ -57,6 +58,8 @@ class Routing(Struct, frozen=True, kw_only=True):
     """The subset of `hosts` that need certificates."""
     notes: tuple[str, ...] = ()
     """User-facing warnings about labels that have no effect."""
+    entries: tuple[tuple[str, str, bool], ...] = ()
+    """The host and path of each route that has a URL, and whether it is meant for HTTPS."""
 
 
 NO_ROUTING = Routing()
@@ -232,6 +235,7 @@ class _RoutingBuilder:
             hosts=tuple(sorted(hosts)),
             secured=tuple(sorted(secured)),
             notes=tuple(self._notes),
+            entries=_list_entries(routers),
         )
 
     def _ports(self) -> tuple[int, ...]:
@@ -286,6 +290,19 @@ def _rewritten(router: _Router) -> Iterator[tuple[str, str]]:
             yield field, value
     if _OLD_RULE.search(router.fields.get("rule", "")):
         yield "rulesyntax", "v2"
+
+
+def _list_entries(routers: Mapping[str, _Router]) -> tuple[tuple[str, str, bool], ...]:
+    """Return `Routing.entries`, which omit the canary's test host."""
+    is_https: dict[tuple[str, str], bool] = {}
+    for name, router in routers.items():
+        rule = "" if name.endswith(TEST_ROUTER_SUFFIX) else router.fields["rule"]
+        for option in alternatives(rule) if rule else ():
+            if match := _ENTRY.fullmatch(key_of(option)):
+                key = match[1], match[2] or "/"
+                is_secure = router.has_tls or HTTP not in router.entry_points()
+                is_https[key] = is_https.get(key, False) or is_secure
+    return tuple((*key, value) for key, value in is_https.items())
 
 
 def _hosts(router: _Router) -> Iterator[str]:

@@ -13,6 +13,7 @@ from skep.domain.messages.files import SecretView
 from skep.domain.messages.managers import ManagerView
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Task
+from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState
 from skep.domain.spec.service import PortMode
@@ -142,6 +143,8 @@ class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
     image: str = ""
     running: int = 0
     desired: int = 0
+    count: str = ""
+    """The task count for display, such as "2/3"."""
     revision: int = 1
     task_revision: int = 1
     ports: tuple[PortModel, ...] = ()
@@ -325,6 +328,7 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
         image=service.spec.task.run.image,
         running=view.running,
         desired=view.desired,
+        count="done" if view.phase is Phase.COMPLETED else state.count_text(view),
         revision=service.revision,
         task_revision=service.task_revision,
         ports=ports,

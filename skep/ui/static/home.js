@@ -239,7 +239,7 @@ function serviceRow(live, id, focus) {
       element.dataset.colour = service.colour ?? 0;
       setText(name, service.name);
       name.setAttribute("href", `/service/${encodeURIComponent(service.name)}`);
-      setText(count, `${service.running ?? 0}/${service.desired ?? 0}`);
+      setText(count, service.count);
       setText(status, service.words);
       showProgress(progress, service.update);
       showPorts(live, ports, service);

@@ -45,7 +45,7 @@ export function stack(main, live, ref) {
     fill(
       services,
       el("h2", {}, "Services"),
-      dataTable(["Service", "Tasks", "State"], members.map((service) => [linkTo("service", service.name), `${service.running ?? 0}/${service.desired ?? 0}`, service.words])),
+      dataTable(["Service", "Tasks", "State"], members.map((service) => [linkTo("service", service.name), service.count, service.words])),
     );
   }
 

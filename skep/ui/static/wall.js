@@ -26,7 +26,7 @@ export function wall(main, live) {
     const all = [...live.all("service").values()];
     const failing = all.filter((service) => service.look === "bad").slice(0, MAX_PROBLEMS);
     fill(problems, failing.map((service) => el("li", {}, el("strong", {}, service.name), ` ${service.words}`)));
-    fill(services, all.map((service) => el("li", { data: { colour: service.colour ?? 0 } }, el("span", { class: "swatch", "aria-hidden": "true" }), `${service.name} ${service.running ?? 0}/${service.desired ?? 0}`)));
+    fill(services, all.map((service) => el("li", { data: { colour: service.colour ?? 0 } }, el("span", { class: "swatch", "aria-hidden": "true" }), `${service.name} ${service.count}`)));
   };
   update(null);
   update.close = () => {

@@ -11,6 +11,7 @@ import pytest
 
 from skep import client
 from skep.cli.main import main
+from skep.cli.terminal import output
 from tests.support.inprocess.cluster import ADDRESSES, InProcessCluster
 
 STACK = """\
@@ -59,6 +60,21 @@ class Shell:
         if self.cluster.is_running:
             self.cluster.settle()
         return code
+
+    def watch(self, line: str) -> int:
+        """Run a command as on a terminal. `err` then has every progress line that it drew."""
+        drawn: list[str] = []
+
+        def draw(progress: output.Progress, texts: Sequence[str]) -> None:
+            for text in (text for text in texts if text not in drawn):
+                output.note(text)
+            drawn[:] = texts
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("NO_COLOR", "1")
+            patch.setattr(output, "can_redraw", lambda: True)
+            patch.setattr(output.Progress, "lines", draw)
+            return self.skep(line)
 
     def rows(self, line: str) -> list[dict[str, object]]:
         """Run a command with `--format json`, and return the parsed output."""

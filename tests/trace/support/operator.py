@@ -67,6 +67,8 @@ class _Clock:
 class _Caller:
     """Executes API calls synchronously."""
 
+    current = "127.0.0.1:7410"
+
     def __init__(self, engines: Engines, clock: _Clock) -> None:
         self.clock = clock
         self.ids = engines.stage.env.ids

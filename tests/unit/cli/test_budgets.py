@@ -49,7 +49,7 @@ def run(shell: Shell, line: str) -> int:
 def test_blocked_deploy_is_predicted_and_explained(shell: Shell, survivor: Task) -> None:
     assert run(shell, "stack plan shop -c FILE") == 8
     assert f"would wait: {REASON}" in shell.out
-    assert run(shell, "deploy shop -c FILE --timeout 4s") == 3
+    assert run(shell, "deploy shop -c FILE --timeout 12s") == 3
     assert f"shop_db 1/2: waiting to stop shop_db.1: {REASON}" in shell.err
     for line in ("service why shop_db", "service ls", "stack why shop"):
         shell.skep(line)
@@ -72,7 +72,7 @@ def test_default_timeout_does_not_run_while_blocked(
     for module in ("service_wait", "stack_wait"):
         monkeypatch.setattr(f"skep.cli.cluster.{module}.default_timeout_s", lambda *_: 5.0)
     cluster = shell.cluster
-    interrupt_at_ns = cluster.wall_ns() + 10 * SECOND_NS
+    interrupt_at_ns = cluster.wall_ns() + 12 * SECOND_NS
 
     def interrupt() -> None:
         if cluster.wall_ns() > interrupt_at_ns:

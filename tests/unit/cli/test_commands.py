@@ -143,7 +143,7 @@ def test_node_rm_requires_the_node_to_be_down(shell: Shell) -> None:
 def test_service_lifecycle(shell: Shell) -> None:
     assert shell.skep("service create --name web --replicas 2 -p 8080:80 -- serve -v") == 0
     assert re.fullmatch("[0-9a-z]{25}\n", shell.out)
-    assert shell.err == "web 2/2: running, monitoring for 5 s\nverify: service web converged\n"
+    assert shell.err == "verify: service web converged\n"
     (row,) = shell.rows("service ls")
     assert (row["name"], row["mode"], row["running"], row["desired"]) == ("web", "replicated", 2, 2)
     assert row["ports"] == [
@@ -323,11 +323,11 @@ def test_ps_shows_the_image_and_host_ports_of_each_task(shell: Shell) -> None:
 def test_wait_times_out_unless_detached(shell: Shell) -> None:
     for node in ("w1", "w2", "w3"):
         shell.skep(f"node update {node} --availability pause")
-    assert shell.skep("service create --name web --timeout 3s -- serve") == 3
+    assert shell.skep("service create --name web --timeout 25s -- serve") == 3
     problem = "web.1: no suitable node (3 nodes not available for new tasks)"
     assert shell.err.splitlines() == [
         f"web 0/1: waiting for nodes ({problem})",
-        f"skep: error: not converged after 3 s: web 0/1 ({problem})",
+        f"skep: error: not converged after 25 s: web 0/1 ({problem})",
         "next steps:",
         "  skep node ls           check for nodes that are down, drained or paused",
         "  skep service why web   diagnose each slot",
@@ -370,10 +370,10 @@ def test_next_step_suggests_a_fix_for_a_service_that_cannot_run(
 
 def test_stack_deploy_quiet_hides_progress(shell: Shell) -> None:
     path = shell.file("services: {a: {command: x}}")
-    assert shell.skep(f"stack deploy -c {path} loud") == 0
-    assert "loud_a 1/1: running" in shell.err
-    assert shell.skep(f"stack deploy --quiet -c {path} calm") == 0
-    assert "1/1" not in shell.err
+    assert shell.watch(f"stack deploy -c {path} loud") == 0
+    assert "verify: stack loud" in shell.err
+    assert shell.watch(f"stack deploy --quiet -c {path} calm") == 0
+    assert shell.err.endswith("\ncreated calm_a\n")
 
 
 def test_deploy_monitors_new_services_for_one_second(shell: Shell) -> None:
@@ -483,12 +483,12 @@ def test_no_op_update_reports_already_up_to_date(shell: Shell) -> None:
 def test_stack_lifecycle(shell: Shell) -> None:
     path = shell.file(STACK)
     assert shell.skep(f"stack deploy -c {path}") == 0
-    assert shell.err.splitlines()[:3] == [
-        "created network shop_default",
-        "created shop_web",
+    assert shell.err.startswith("created network shop_default\n")
+    assert shell.err.splitlines()[-3:] == [
         "created shop_clock",
+        "created shop_web",
+        "verify: stack shop converged on revision 1: 2 created",
     ]
-    assert shell.err.endswith("verify: 2 services converged: shop_web 3/3, shop_clock 1/1\n")
     (row,) = shell.rows("stack ls")
     assert {**row, "id": ""} == {
         "id": "", "name": "shop", "services": 2, "revision": 1, "status": "Converged",

@@ -37,13 +37,13 @@ def only_service(shell: Shell) -> Service:
 
 def test_create_waits_for_the_job_to_complete(shell: Shell) -> None:
     line = "service create --name sums --mode replicated-job --replicas 4 --max-concurrent 2 -- sum"
-    assert shell.skep(line) == 0
+    assert shell.watch(line) == 0
     assert "sums run 1: 4 of 4 completed, 0 running" in shell.err
     spec = only_service(shell).spec
     assert (spec.mode, spec.replicas, spec.max_concurrent) == (ServiceMode.REPLICATED_JOB, 4, 2)
     assert shell.skep("service ls") == 0
     row = columns(shell.out.splitlines()[1])
-    assert row[2:4] == ["replicated job", "0/2 (4/4 completed)"]
+    assert row[2:4] == ["replicated job", "4/4 completed"]
     assert row[-1] == "Complete"
     shell.cluster.agents.script(None, inprocess.Run())
     assert shell.skep("job run sums") == 0

@@ -40,7 +40,7 @@ def deploy(shell: Shell) -> dict[str, Network]:
     """Deploy the SHOP stack and return its networks by name."""
     files = f"-c {shell.file(SHOP)} -c {shell.file(PLACEMENT, 'placement.yml')}"
     assert shell.skep(f"stack deploy {files}") == 0, shell.err
-    assert shell.err.startswith("created network shop_back\ncreated network shop_front\ncreated")
+    assert shell.err.startswith("created network shop_back\ncreated network shop_front\n")
     return {row.name: row for row in shell.cluster.all(Network)}
 
 

@@ -330,7 +330,7 @@ def test_stack_why_finds_the_cause(shell: Shell) -> None:
 def test_stack_wait_exits_like_a_deploy(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack wait shop") == 0
-    assert shell.err.endswith("verify: 2 services converged: shop_db 1/1, shop_web 2/2\n")
+    assert shell.err.endswith("verify: stack shop converged on revision 1: 2 services\n")
     crash_service(shell, "shop_db")
     assert shell.skep("stack wait shop --timeout 5s") == 3
     assert "not converged after 5 s: shop_db 0/1" in shell.err
@@ -407,7 +407,7 @@ def test_preview_runs_alongside_its_stack_and_expires(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", file) == 0
     assert shell.skep(f"deploy -c {file} --preview pr-1 --expires 2d") == 0, shell.err
     assert shell.out.splitlines() == [
-        "http://pr-1.shop.org/  (shop-pr-1_web)",
+        "http://pr-1.shop.org/  (shop-pr-1_web; only after 'skep ingress enable')",
         "http://127.32.0.4:30000/  (shop-pr-1_web)",
     ]
     assert "shop-pr-1 and its volumes will be removed at " in shell.err

@@ -38,13 +38,13 @@ def test_later_files_are_merged_over_earlier_ones(shell: Shell, flag: str) -> No
 
 def test_redeploying_the_same_files_changes_nothing(shell: Shell) -> None:
     line = f"-c {shell.file(STACK)} -c {shell.file(OVER, 'over.yml')}"
+    assert shell.skep(f"stack deploy {line}") == 0
     assert shell.skep(f"stack deploy -d {line}") == 0
-    assert shell.skep(f"stack deploy -d {line}") == 0
-    assert shell.err == "unchanged shop_web\nunchanged shop_clock\n"
+    assert shell.err == "stack shop is up to date at revision 1\n"
     # Neither does the equivalent merged file.
     assert shell.skep(f"stack config {line}") == 0
     assert shell.skep(f"stack deploy -d -c {shell.file(shell.out, 'whole.yml')}") == 0
-    assert shell.err == "unchanged shop_web\nunchanged shop_clock\n"
+    assert shell.err == "stack shop is up to date at revision 1\n"
 
 
 def test_redeploy_keeps_the_scale_unless_the_file_sets_replicas(shell: Shell) -> None:
@@ -52,17 +52,18 @@ def test_redeploy_keeps_the_scale_unless_the_file_sets_replicas(shell: Shell) ->
     assert shell.skep(f"stack deploy -d -c {without_replicas}") == 0
     assert shell.skep("service scale -d s_web=4") == 0
     assert shell.skep(f"stack deploy -c {without_replicas}") == 0
-    assert shell.err.startswith("unchanged s_web\n")
-    assert "s_web 4/4: running" in shell.err
+    assert shell.err == "verify: stack s is up to date at revision 1: 1 service\n"
+    assert shell.cluster.service("s_web").spec.replicas == 4
     # The equivalent merged file does not change it either.
     assert shell.skep(f"stack config -c {without_replicas}") == 0
     assert shell.skep(f"stack deploy -d -c {shell.file(shell.out, 'whole.yml')}") == 0
-    assert shell.err == "unchanged s_web\n"
+    assert shell.err == "stack s is up to date at revision 1\n"
     one_replica = shell.file("services: {web: {deploy: {replicas: 1}}}", "one.yml")
     assert shell.skep(f"stack deploy -d -c {without_replicas} -c {one_replica}") == 0
     assert shell.err == (
-        "updated s_web\nscaled s_web down from 4 to 1 to match the stack file; omit 'replicas' to "
-        "keep the current count\n"
+        "scaling s_web down from 4 to 1 to match the stack file; omit 'replicas' to "
+        "keep the current count\nupdating s_web\n"
+        "revision 2 is rolling out; to wait for it: skep stack wait s\n"
     )
 
 
@@ -281,9 +282,9 @@ def test_warnings_are_printed_before_the_deploy(shell: Shell) -> None:
         "services:\n  a: {command: x, deploy: {update_config: {order: start-first}}}\n"
     )
     assert shell.skep(f"stack deploy -d -c {path}") == 0
-    first, second, third = shell.err.splitlines()
+    first, second, third, _ = shell.err.splitlines()
     assert first.startswith(f"skep: warning: {path}:2:51: start-first without a healthcheck")
-    assert (second, third) == ("created network shop_default", "created shop_a")
+    assert (second, third) == ("created network shop_default", "creating shop_a")
 
 
 def test_manager_error_names_the_file_that_defines_the_service(shell: Shell) -> None:
@@ -395,7 +396,7 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert "command: [tick]" in shell.out or "- tick" in shell.out
     assert shell.skep("stack rollback shop -d") == 0, shell.err
     assert "rolling back shop as revision 4" in shell.err
-    assert "removed shop_extra" in shell.err
+    assert "removing shop_extra" in shell.err
     assert shell.rows("stack history shop")[0]["revision"] == 4
     assert shell.skep("stack rollback shop --to 9") == 1
     assert "revision 9 of stack 'shop' not found; available revisions: 4, 2, 1" in shell.err

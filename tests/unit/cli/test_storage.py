@@ -434,11 +434,12 @@ def test_deploy_creates_configs_and_secrets_before_the_services_that_use_them(
     shell.skep(f"config create extra {shell.file('x')}")
     assert deploy(shell, monkeypatch, parsed_stack(b"1")) == 0, shell.err
     # The first deploy had already created them before it was rejected.
-    assert shell.err.startswith("created shop_web\n")
+    assert [line for line in shell.err.splitlines() if "created " in line] == ["created shop_web"]
     assert deploy(shell, monkeypatch, parsed_stack(b"1")) == 0
-    assert shell.err.startswith("unchanged shop_web\n")
+    assert shell.err.startswith("verify: stack shop is up to date")
     assert deploy(shell, monkeypatch, parsed_stack(b"2")) == 0
-    assert shell.err.startswith("created config shop_conf-2\nupdated shop_web\n")
+    assert shell.err.startswith("created config shop_conf-2\n")
+    assert "\nupdated shop_web\n" in shell.err
     [service] = shell.cluster.all(Service)
     run = service.spec.task.run
     assert [(reference.name, reference.target) for reference in run.configs] == [

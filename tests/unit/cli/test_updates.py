@@ -78,8 +78,8 @@ def test_service_that_runs_on_no_node_produces_a_warning(shell: Shell) -> None:
     typo = "--constraint node.role==wroker"
     assert shell.skep(f"service create --name agent --mode global {typo} -- serve") == 0
     assert shell.err.splitlines()[-2:] == [
-        "verify: service agent converged",
         f"skep: warning: agent is not running on any node: {reason}",
+        "verify: service agent converged",
     ]
 
 
@@ -114,7 +114,7 @@ def test_update_shows_progress_until_it_converges(release: Release) -> None:
 
     release.after(1.0, next_step)
     flags = "--update-parallelism 2 --update-failure-action continue"
-    assert shell.skep(f"service update web --image v2 {flags}") == 0
+    assert shell.watch(f"service update web --image v2 {flags}") == 0
     assert shell.out == "web\n"
     assert shell.err.splitlines() == [
         "web: updated 0/3 (3 in flight), 1/3 running",
@@ -142,7 +142,7 @@ def test_manual_rollback_shows_progress_and_succeeds(release: Release, line: str
     release.wait_for(UpdateState.COMPLETED)
     release.agents.script("web", Hold(), revision=1)
     release.after(1.0, release.agents.reset)
-    assert release.shell.skep(line) == 0
+    assert release.shell.watch(line) == 0
     assert release.shell.out == "web\n"
     assert release.shell.err.splitlines() == [
         "rollback: manually requested rollback",
@@ -209,9 +209,7 @@ def test_automatic_rollback_exits_with_6_and_shows_recent_logs(release: Release)
     failed, reason = release.failure(2)
     message = f"rollback completed (update rolled back due to {reason})"
     assert shell.err.splitlines() == [
-        "web: updated 1/3 (1 in flight), 3/3 running",
         f"web: rolled back 3/3 to revision 1, 3/3 running, monitoring for 5 s: {reason}",
-        "web 3/3: running",
         f"skep: error: web: {message}; rolled back from revision 2 to revision 1",
         f"recent logs of web.2 (task {failed.id[:12]}) on w2:",
         *[f"    line {n}" for n in range(11, 20)],
@@ -355,9 +353,9 @@ def test_deploy_reports_the_outcome_of_its_own_revisions(shell: Shell) -> None:
 
 def test_service_that_runs_to_completion_succeeds(release: Release) -> None:
     release.agents.script("web", Exit(), revision=2)
-    assert release.shell.skep("service update web --restart-condition on-failure --image v2") == 0
+    assert release.shell.watch("service update web --restart-condition on-failure --image v2") == 0
     assert release.shell.err.splitlines() == [
-        "web 0/3: completed",
+        "web 3/3 completed",
         "verify: service web completed",
     ]
 
@@ -538,7 +536,7 @@ def test_deploy_lists_services_with_downtime_during_updates(shell: Shell) -> Non
         "'healthcheck'); set 'order: start-first' if two tasks can safely run at the same time"
     )
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
-    assert shell.err.splitlines()[-1] == note
+    assert shell.err.splitlines().count(note) == 1
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
     assert "downtime" not in shell.err
 

@@ -1,0 +1,113 @@
+"""Describes what a deploy changes, and how it has ended."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from skep.domain.messages.control import DeployStackResponse, ServiceView, StackVerdict, StackView
+from skep.domain.rows.problems import Phase
+from skep.domain.rows.stacks import Stack
+from skep.domain.stackstatus import is_automatic_rollback, is_settled
+from skep.explain.text import join_names, pluralize, printable
+
+CREATED, UPDATED, RESTARTED, COMPLETED, REMOVED = ACTIONS = (
+    "created",
+    "updated",
+    "restarted",
+    "completed",
+    "removed",
+)
+
+
+class Changes:
+    """Tracks a stack's changes, so that each is reported once, when it has taken effect.
+
+    Without a `deploy`, only the changes that are seen in progress are reported.
+    """
+
+    def __init__(self, stack: Stack, deploy: DeployStackResponse | None) -> None:
+        self.pending: dict[str, str] = {}
+        """The action for each service whose change has not finished."""
+        self.finished: dict[str, str] = {}
+        update = stack.update
+        self.removed = update.removed if update is not None and update.state.is_active else ()
+        """The services that are removed once all others are done."""
+        self._skipped_jobs = () if deploy is None else deploy.retained_jobs
+        if deploy is not None:
+            self.pending = dict.fromkeys(deploy.created, CREATED)
+            self.pending |= dict.fromkeys(deploy.updated, UPDATED)
+            self.removed = deploy.removed
+        self._add_unfinished(stack, set(update.awaiting_promotion if update else ()))
+
+    def observe(self, view: StackView) -> list[str]:
+        """Return a line for each change that has finished since the previous view."""
+        update = view.stack.update
+        if update is not None and is_automatic_rollback(update):
+            return []
+        self._add_unfinished(view.stack, {v.service.name for v in view.services if not _is_done(v)})
+        tolerated = {warning.service for warning in view.warnings}
+        has_succeeded = view.verdict is StackVerdict.SUCCEEDED
+        lines = []
+        for item in view.select(self.pending.keys() - tolerated - set(view.waiting)):
+            name = item.service.name
+            if has_succeeded or _is_done(item):
+                action = self.pending.pop(name)
+                has_run = _is_completed_job(item) and name not in self._skipped_jobs
+                self.finished[name] = COMPLETED if has_run else action
+                lines.append(f"{self.finished[name]} {name}")
+        return lines
+
+    def _add_unfinished(self, stack: Stack, unsettled: set[str]) -> None:
+        update = stack.update
+        declared = {spec.name for spec in stack.spec.services} - self.finished.keys()
+        for change in update.services if update is not None and update.state.is_active else ():
+            if change.name in declared and (change.is_waiting or change.name in unsettled):
+                action = CREATED if change.before is None else UPDATED
+                self.pending.setdefault(change.name, RESTARTED if change.is_restarted else action)
+
+    def list_started(self) -> Iterator[str]:
+        """Yield a line for each change, for a command that does not wait for them."""
+        for name, action in (*self.pending.items(), *((name, REMOVED) for name in self.removed)):
+            yield f"{action.removesuffix('ed')}ing {name}"
+
+    def summarize(self, view: StackView, *, is_deploy: bool) -> str:
+        """Return the outcome of a rollout that has succeeded."""
+        stack, tolerated = view.stack, {warning.service for warning in view.warnings}
+        services = view.select({spec.name for spec in stack.spec.services} - tolerated)
+        unchanged = [item for item in services if item.service.name not in self.finished]
+        counts = Counter(self.finished.values())
+        parts = [f"{counts[action]} {action}" for action in ACTIONS if counts[action]]
+        outcome = f"converged on revision {stack.revision}"
+        if is_deploy and not (parts or tolerated):
+            outcome = f"is up to date at revision {stack.revision}"
+        if not (is_deploy and parts):
+            parts = [pluralize(len(services), "service")]
+        elif unchanged:
+            jobs = sum(map(_is_completed_job, unchanged))
+            skipped = f" ({pluralize(jobs, 'completed job')} not run again)" if jobs else ""
+            parts.append(f"{len(unchanged)} unchanged{skipped}")
+        if tolerated:
+            parts.append(f"{len(tolerated)} with warnings")
+        idle = {
+            "stopped": [item.service.name for item in services if item.service.is_stopped],
+            "sleeping": [item.service.name for item in services if item.service.is_sleeping],
+        }
+        suffix = "".join(f"; {word}: {join_names(names)}" for word, names in idle.items() if names)
+        return f"verify: stack {stack.name} {outcome}: {', '.join(parts)}{suffix}"
+
+
+def _is_done(view: ServiceView) -> bool:
+    return is_settled(view) and view.phase not in (Phase.ROLLED_BACK, Phase.REMOVING)
+
+
+def _is_completed_job(view: ServiceView) -> bool:
+    return view.phase is Phase.COMPLETED and view.service.spec.schedule is None
+
+
+def url_lines(view: StackView) -> list[str]:
+    """Return a line for each of a stack's URLs."""
+    return [
+        printable(f"{item.url}  ({item.service}{item.caveat and '; '}{item.caveat})")
+        for item in view.urls
+    ]

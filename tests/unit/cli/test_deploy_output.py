@@ -1,0 +1,105 @@
+"""What a deploy prints: each change once, then the outcome, and then the URLs."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.cli.errors import Exit
+from tests.support import inprocess
+from tests.support.inprocess.shell import Shell, columns
+
+PROJECT = """\
+name: shop
+x-app: &app
+  command: [serve, VERSION]
+  deploy: {update_config: {order: start-first}}
+  healthcheck: {test: "true", interval: 5s}
+services:
+  db: {<<: *app, command: db}
+  cache: {<<: *app, command: cache}
+  migrate:
+    command: [migrate, VERSION]
+    depends_on: {db: {condition: service_healthy}}
+  api:
+    <<: *app
+    depends_on: &ready {migrate: {condition: service_completed_successfully}}
+  mailer: {<<: *app, depends_on: *ready}
+  worker: {<<: *app, depends_on: *ready}
+  web: {<<: *app, depends_on: [api]}
+  proxy: {<<: *app, depends_on: [web], ports: ["8080:80"]}
+"""
+URL = "http://127.32.0.4:8080/  (shop_proxy)\n"
+
+
+def deploy(shell: Shell, version: str, flags: str = "", text: str = PROJECT) -> int:
+    return shell.skep(f"deploy {flags} -c", shell.file(text.replace("VERSION", version)))
+
+
+@pytest.fixture
+def shop(shell: Shell) -> Shell:
+    assert deploy(shell, "v1") == 0, shell.err
+    return shell
+
+
+def test_each_change_is_printed_once_and_the_outcome_last(shop: Shell) -> None:
+    assert shop.err.endswith(": 7 created, 1 completed\n")
+    assert (len(shop.err.splitlines()), shop.out) == (10, URL)
+    assert deploy(shop, "v2") == 0
+    *changes, watch, outcome = shop.err.splitlines()
+    assert changes[0] == "completed shop_migrate"
+    names = ("api", "mailer", "proxy", "web", "worker")
+    assert sorted(changes[1:]) == [f"updated shop_{name}" for name in names]
+    assert "watched for crash loops" in watch
+    assert outcome == (
+        "verify: stack shop converged on revision 2: 5 updated, 1 completed, 2 unchanged"
+    )
+    assert deploy(shop, "v2") == 0
+    assert (shop.err, shop.out) == (
+        "verify: stack shop is up to date at revision 2: 8 services\n",
+        URL,
+    )
+    assert deploy(shop, "v2", "--prune", PROJECT.partition("  proxy:")[0]) == 0
+    assert shop.err.splitlines() == [
+        "removed shop_proxy",
+        "verify: stack shop converged on revision 3: 1 removed, 7 unchanged "
+        "(1 completed job not run again)",
+    ]
+    assert not shop.out
+    shop.skep("service ls")
+    assert "1/1 completed" in columns(next(x for x in shop.out.splitlines() if "migrate" in x))
+    for line in ("service ls", "stack services shop", "top --once", "service why shop_migrate"):
+        assert shop.skep(line) == 0
+        assert "0/1" not in shop.out
+        assert "0 of 1" not in shop.out
+
+
+def test_long_wait_names_its_cause_once_and_claims_no_update(shop: Shell) -> None:
+    shop.cluster.agents.script("shop_migrate", inprocess.Run(), command="v2")
+    assert deploy(shop, "v2", "--timeout 25s") == Exit.TIMED_OUT
+    progress = shop.err.partition("skep: error:")[0]
+    assert (progress, shop.out) == ("shop_migrate run 2: 0 of 1 completed, 1 running\n", "")
+
+
+def test_failed_service_is_not_reported_as_updated(shop: Shell) -> None:
+    shop.cluster.agents.script("shop_api", inprocess.Exit(3, after_s=2.0), command="v2")
+    assert deploy(shop, "v2") == Exit.ROLLED_BACK
+    progress = shop.err.partition("skep: error:")[0]
+    assert "updated shop_api" not in progress
+    assert "updated shop_web" not in progress
+    assert progress.count("rolling back stack shop: ") == 1, shop.err
+    assert not shop.out
+
+
+def test_changes_behind_a_canary_are_reported_after_its_promotion(shell: Shell) -> None:
+    strategy = "{x-strategy: canary, x-canary: {share: 10%}}"
+    canary = f"    x-http: a.org\n    deploy: {{update_config: {strategy}}}\n"
+    text = PROJECT.replace("  mailer:", f"{canary}  mailer:")
+    assert deploy(shell, "v1", text=text) == 0
+    assert deploy(shell, "v2", text=text) == 0
+    assert "updated shop_api" not in shell.err
+    assert "shop_web is deployed after the promotion" in shell.err
+    assert "verify: not released yet; awaiting promotion: shop_api" in shell.err
+    assert shell.skep("service promote shop_api") == 0
+    changes = [line for line in shell.err.splitlines() if line.startswith("updated ")]
+    assert sorted(changes) == [f"updated shop_{name}" for name in ("api", "proxy", "web")]
+    assert (shell.out, shell.err.endswith(URL)) == ("shop_api\n", True)
