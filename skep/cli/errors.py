@@ -19,6 +19,7 @@ class Exit(enum.IntEnum):
     ROLLED_BACK = 6
     PAUSED = 7
     CHANGES = 8
+    NO_EVIDENCE = 9
     INTERRUPTED = 130
 
 
@@ -74,6 +75,7 @@ def as_failure(error: BaseException) -> Failure | None:
     codes: tuple[tuple[type[errors.ClientError], Exit], ...] = (
         (errors.InvalidArgument, Exit.USAGE),
         (errors.RolledBack, Exit.ROLLED_BACK),
+        (errors.NoEvidence, Exit.NO_EVIDENCE),
         (errors.UpdatePaused, Exit.PAUSED),
         (errors.Superseded, Exit.REFUSED),
         (errors.NotConverged, Exit.TIMED_OUT),

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from skep.client.errors import (
     ClientError,
+    NoEvidence,
     NotConverged,
     RolledBack,
     Superseded,
@@ -68,8 +69,7 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
     if view.phase is Phase.REMOVING:
         return Outcome(Superseded, f"{service.name}: service is being removed")
     if view.is_awaiting_promotion:
-        message = describe_paused_canary(service)
-        return Outcome(UpdatePaused if message else None, message)
+        return outcome_of_release(service)
     if view.is_converged:
         # Slots that failed earlier must stay up for the entire monitor period.
         has_failed = update is not None and update.revision == revision and update.failed_slots
@@ -84,12 +84,18 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
     )
 
 
-def describe_paused_canary(service: Service) -> str:
-    """Return why an automatic release needs a user, or "" if it does not."""
+def outcome_of_release(service: Service) -> Outcome:
+    """Return the outcome of a release that awaits promotion. It is a success for a manual one."""
     canary = service.canary
     if canary is None or not (canary.is_held and service.spec.canary.is_automatic):
-        return ""
-    return f"{service.name}: release paused with {canary.share}% of the traffic: {canary.verdict}"
+        return Outcome(None)
+    if canary.is_withdrawn:
+        message = (
+            f"release paused, and its traffic returned to the stable revision: {canary.verdict}"
+        )
+        return Outcome(UpdatePaused, f"{service.name}: {message}")
+    message = f"release paused with {canary.share}% of the traffic: {canary.verdict}"
+    return Outcome(NoEvidence, f"{service.name}: {message}")
 
 
 def is_rollback_of(update: UpdateStatus | None, revision: int) -> bool:
@@ -172,7 +178,7 @@ class ServiceWaiter:
                     stable_s = max(stable_s, view.service.spec.update.monitor_ns / SECOND_NS)
         self._failed_since = failed_since
         if failures:
-            raise _most_severe_error(failures, views)
+            raise most_severe_error(failures, views)
         if is_pending:
             self._converged_since, self._last_unconverged = None, views
             return False
@@ -231,14 +237,14 @@ class StallDetector:
             raise _not_converged_error(views, round(now - self._started_at), views)
 
 
-def _most_severe_error(
+def most_severe_error(
     failures: Sequence[tuple[ServiceView, Outcome]], views: tuple[ServiceView, ...]
 ) -> ClientError:
     """Return the most severe error, with the messages of all failures combined."""
     message = ", ".join(outcome.message for _, outcome in failures)
     errors = {outcome.error for _, outcome in failures}
     error_type = next(
-        (e for e in (RolledBack, UpdatePaused, TasksFailed) if e in errors), Superseded
+        (e for e in (RolledBack, UpdatePaused, TasksFailed, NoEvidence) if e in errors), Superseded
     )
     return error_type(message, views, tuple(view for view, _ in failures))
 

@@ -132,6 +132,10 @@ class UpdatePaused(WaitError):
     """The update failed and is paused. Resubmit the update to resume it, or roll back."""
 
 
+class NoEvidence(UpdatePaused):
+    """An automatic release is paused because no requests show that it works. It has not failed."""
+
+
 class Superseded(WaitError):
     """The service was updated again or removed before the awaited revision converged."""
 

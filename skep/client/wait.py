@@ -6,9 +6,10 @@ from skep.client.convergence import (
     HOLD_S,
     MIN_TIMEOUT_S,
     counts_text,
-    describe_paused_canary,
     has_crashed,
+    most_severe_error,
     outcome_of,
+    outcome_of_release,
     rollback_message,
 )
 from skep.client.errors import (
@@ -71,9 +72,10 @@ class StackWaiter:
                 view.services,
             )
         if view.awaiting_promotion:
-            for awaiting in view.select(view.awaiting_promotion):
-                if message := describe_paused_canary(awaiting.service):
-                    raise UpdatePaused(message, view.services, (awaiting,))
+            awaiting = view.select(view.awaiting_promotion)
+            outcomes = ((item, outcome_of_release(item.service)) for item in awaiting)
+            if paused := [(item, outcome) for item, outcome in outcomes if outcome.error]:
+                raise most_severe_error(paused, view.services)
             return True
         if view.verdict is StackVerdict.SUCCEEDED:
             return held_s >= self._required_stable_s(view)

@@ -14,6 +14,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.explain.advice import Advice, command
 
 HEALTH_ONLY = "it has no HTTP routes, so only health is judged"
+BLUE_GREEN_GAP = "a blue-green release gets no requests before its promotion"
 
 
 def describe_strategy(spec: ServiceSpec) -> str:
@@ -48,8 +49,8 @@ def describe_release(service: Service) -> str:
     if canary.phase is CanaryPhase.STARTING:
         parts.append("its tasks are starting")
     if canary.is_held:
-        parts.append(str(canary.verdict))
-    return "; ".join(parts if is_routed else (*parts, HEALTH_ONLY))
+        parts.append(f"paused: {canary.verdict}")
+    return "; ".join(parts if is_routed or policy.is_automatic else (*parts, HEALTH_ONLY))
 
 
 def describe_progress(service: Service) -> str:
@@ -88,4 +89,5 @@ def list_next_steps(service: Service) -> list[Advice | str]:
         addresses.append(f"{CANARY_PREFIX}{name} on its networks")
     test = [f"to test it: {', or '.join(addresses)}"] if addresses else []
     promote = "to release it: " + command(f"skep service promote {name}", "promote", name)
-    return [*test, promote, abort]
+    resume = [f"to try it again: skep service update {name}"] * service.canary.is_withdrawn
+    return [*test, promote, abort, *resume]

@@ -16,7 +16,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
-from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, UpdateStrategy
+from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, NoEvidenceAction, UpdateStrategy
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import HttpRoute, Placement, Port, Resources, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
@@ -281,7 +281,9 @@ def test_canary_without_capacity_is_rolled_back_and_evicts_nothing() -> None:
 
 
 def test_automatic_blue_green_with_one_replica_per_node() -> None:
-    policy = replace(BLUE_GREEN, promote=CanaryPromotion.AUTO)
+    policy = replace(
+        BLUE_GREEN, promote=CanaryPromotion.AUTO, on_no_evidence=NoEvidenceAction.PROMOTE
+    )
     stage = releasing(policy, replicas=3, placement=Placement(max_replicas_per_node=1))
     wait(stage)
     result = status(stage).canary

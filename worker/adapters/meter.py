@@ -98,7 +98,7 @@ class Meter:
 
 
 class CpuMeter:
-    """Reads the CPU time of tasks on demand. Its thread starts on first use.
+    """Reads the resource usage of tasks on demand. Its thread starts on first use.
 
     `usages` has, for each engine, a function that reads a task's usage given its main PID.
     """
@@ -107,14 +107,13 @@ class CpuMeter:
         self._usages = usages
         self._work = BackgroundWork(env, "metrics", 1)
 
-    async def read(self, machines: Sequence[TaskMachine]) -> list[int | None]:
-        """Return each task's cumulative CPU time in nanoseconds, or None if it is unknown."""
+    async def read(self, machines: Sequence[TaskMachine]) -> list[TaskUsage | None]:
+        """Return each task's cumulative usage, or None if it is unknown."""
         tasks = [(machine.assignment.spec.task.engine, machine.status.pid) for machine in machines]
         return await self._work.in_thread(lambda: [self._read(*task) for task in tasks])
 
-    def _read(self, engine: str, pid: int | None) -> int | None:
-        usage = self._usages[engine](pid) if pid and engine in self._usages else None
-        return None if usage is None else usage.cpu_ns
+    def _read(self, engine: str, pid: int | None) -> TaskUsage | None:
+        return self._usages[engine](pid) if pid and engine in self._usages else None
 
 
 def _read_text(path: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, ServiceId
+from skep.domain.messages.execution import TaskUsage
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
     MetricsResponse,
@@ -23,8 +24,8 @@ class MetricsReader:
     env: Env
     tasks: Callable[[], Iterable[TaskMachine]]
     """Returns the node's tasks."""
-    read_cpu_ns: Callable[[Sequence[TaskMachine]], Awaitable[Sequence[int | None]]]
-    """Returns the cumulative CPU time of each task, or None if it is unknown."""
+    read_usages: Callable[[Sequence[TaskMachine]], Awaitable[Sequence[TaskUsage | None]]]
+    """Returns the cumulative resource usage of each task, or None if it is unknown."""
     read_router: Callable[[tuple[ServiceId, ...]], Awaitable[RouterCounters | None]]
     """Returns the ingress router's counters, or None if they are unavailable."""
 
@@ -37,14 +38,18 @@ class MetricsReader:
             for machine in self.tasks()
             if machine.assignment.task.id in task_ids and machine.status.is_up
         ]
-        times_ns = await self.read_cpu_ns(machines) if machines else ()
+        usages = await self.read_usages(machines) if machines else ()
         return MetricsResponse(
             request_id=request.request_id,
             at_ns=int(self.env.now() * SECOND_NS),
             tasks=tuple(
-                TaskCpu(task_id=machine.assignment.task.id, cpu_ns=cpu_ns)
-                for machine, cpu_ns in zip(machines, times_ns, strict=True)
-                if cpu_ns is not None
+                TaskCpu(
+                    task_id=machine.assignment.task.id,
+                    cpu_ns=usage.cpu_ns,
+                    received_bytes=usage.received_bytes,
+                )
+                for machine, usage in zip(machines, usages, strict=True)
+                if usage is not None and usage.cpu_ns is not None
             ),
             router=router,
         )

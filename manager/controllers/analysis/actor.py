@@ -9,15 +9,16 @@ from functools import partial
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.analysis import CanaryAnalysis
+from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.objects import Service
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.cluster.livemetrics.core.readings import Query, Reading
 from skep.manager.cluster.livemetrics.feed import LiveFeed
 from skep.manager.controllers.analysis.core import judge, releases
 from skep.manager.controllers.analysis.core.judge import PERIOD_S, Action, Decision, Interval
 from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
+from skep.manager.workloads.resources.core.evidence_sources import find_evidence_source
 from skep.runtime.actor import Mailbox
 from skep.runtime.env import Env
 
@@ -40,6 +41,13 @@ class _Progress:
     saved_at: float
     interval: Interval
     share: int = 0
+
+
+def _is_idle(status: CanaryStatus, analysis: CanaryAnalysis) -> bool:
+    """Return whether a release is paused, and has had no requests since its analysis was stored."""
+    stored = status.analysis or CanaryAnalysis()
+    is_same = (stored.canary, stored.expected_served) == (analysis.canary, analysis.expected_served)
+    return status.is_held and is_same
 
 
 class CanaryJudge(Reconciler):
@@ -76,24 +84,26 @@ class CanaryJudge(Reconciler):
 
     async def _poll(self) -> None:
         services = filter(releases.identify_release, self.store.tables.all(Service))
-        queries = [Query(service.id, requests=True) for service in services]
+        sources = {row.id: find_evidence_source(self.store.tables, row) for row in services}
+        queries = releases.list_queries(sources)
         now = self.env.now()
         span_s = 0.0 if self._polled_at is None else min(now - self._polled_at, MAX_SPAN_S)
         self._polled_at = now if queries else None
         if queries:
             self.requeue_after(POLL, PERIOD_S)
         readings = await self._feed.poll(queries)
-        self._progress = {key: value for key, value in self._progress.items() if key in readings}
-        for service_id, reading in readings.items():
-            service = self.store.tables.get(Service, service_id)
+        self._progress = {key: value for key, value in self._progress.items() if key in sources}
+        tables, span_ns, now_ns = self.store.tables, round(span_s * SECOND_NS), self.store.wall_ns
+        for service_id, source in sources.items():
+            service = tables.get(Service, service_id)
             if service is not None and releases.identify_release(service):
-                self._observe(service, reading, round(span_s * SECOND_NS))
+                seen = releases.build_interval(tables, service, source, readings, span_ns, now_ns)
+                self._observe(service, seen)
 
-    def _observe(self, service: Service, reading: Reading, span_ns: int) -> None:
+    def _observe(self, service: Service, interval: Interval) -> None:
         status, release = service.canary, releases.identify_release(service)
         assert status is not None, service
-        now_ns = self.store.wall_ns
-        interval = releases.build_interval(self.store.tables, service, reading, span_ns, now_ns)
+        now_ns, span_ns = self.store.wall_ns, interval.span_ns
         progress = self._progress.get(service.id)
         if progress is None or progress.release != release:
             # The first poll only sets the baseline of the counters.
@@ -115,7 +125,8 @@ class CanaryJudge(Reconciler):
         # A write with an unknown outcome may already have advanced the release.
         if not status.share or (analysis.step, progress.share) != (status.step, status.share):
             return
-        if not interval.health_only_reason and releases.has_outdated_router(self.store.tables):
+        is_split = not (interval.health_only_reason or interval.dependents)
+        if is_split and releases.has_outdated_router(self.store.tables):
             if status.is_held:
                 return
             decision = Decision(Action.PAUSE, releases.OUTDATED_ROUTER)
@@ -123,10 +134,9 @@ class CanaryJudge(Reconciler):
             decision = judge.decide(analysis, service.spec.canary, status, interval)
             analysis = replace(analysis, summary=judge.summarize(analysis, status, interval))
         if decision.action is Action.WAIT:
-            is_idle = (
-                status.is_held and status.analysis and status.analysis.canary == analysis.canary
-            )
-            if is_idle or self.env.now() - progress.saved_at < SAVE_PERIOD_S:
+            # The first result says what is judged, and its baseline cannot be measured again.
+            is_recent = self.env.now() - progress.saved_at < SAVE_PERIOD_S
+            if status.analysis and (is_recent or _is_idle(status, analysis)):
                 return
         else:
             why = decision.verdict or analysis.summary

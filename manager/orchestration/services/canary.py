@@ -14,7 +14,7 @@ from skep.domain.tasktext import Text
 from skep.manager.database.store.core.authors import act_for, audit_deferred
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
-from skep.manager.orchestration.services.canary_status import as_promoted
+from skep.manager.orchestration.services.canary_status import as_promoted, as_resumed
 
 
 def start_step(tx: Transaction, service: Service, step: int) -> Service:
@@ -25,9 +25,22 @@ def start_step(tx: Transaction, service: Service, step: int) -> Service:
 
 
 def hold(tx: Transaction, service: Service, verdict: str) -> Service:
-    """Keep an automatic canary at its current share until a user promotes or aborts it."""
+    """Keep an automatic canary at its current share until a user decides."""
     assert service.canary is not None, service
     return write_status(tx, service, replace(service.canary, is_held=True, verdict=verdict))
+
+
+def withdraw(tx: Transaction, service: Service, verdict: str) -> Service:
+    """Return all traffic to the stable revision, and keep the canary until a user decides."""
+    assert service.canary is not None, service
+    canary = replace(service.canary, is_held=True, is_withdrawn=True, share=0, verdict=verdict)
+    return write_status(tx, service, canary)
+
+
+def resume(tx: Transaction, service: Service) -> Service:
+    """Start a paused release again from its first step."""
+    assert service.canary is not None, service
+    return write_status(tx, service, as_resumed(service.canary, tx.now_ns))
 
 
 def promote(tx: Transaction, service: Service, verdict: str) -> Service:

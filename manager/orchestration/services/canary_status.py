@@ -29,7 +29,7 @@ def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bo
     # Resuming an update that was paused by an abort tries the canary again.
     was_aborted = old.update is not None and old.task_revision in old.update.retired_revisions
     if new.task_revision == old.task_revision and not (was_aborted and status.state.is_active):
-        return replace(new, update=_continued(old, new, status))
+        return replace(new, update=_continued(old, new, status, tx.now_ns))
     is_promoted = earlier is not None and not earlier.phase.is_undecided
     if is_promoted and old.update is not None and old.update.state.is_active:
         status = replace(status, base_revision=old.revision)
@@ -67,10 +67,26 @@ def revision_to_restore(service: Service) -> int:
 def as_promoted(service: Service, verdict: str, now_ns: int) -> CanaryStatus:
     """Return the status of a service's undecided release after its promotion."""
     assert service.canary is not None, service
-    canary = replace(service.canary, verdict=verdict, since_ns=now_ns, is_held=False)
+    canary = replace(_as_unpaused(service.canary), verdict=verdict, since_ns=now_ns)
     if service.spec.canary.is_blue_green:
         return replace(canary, phase=CanaryPhase.SWITCHED, share=FULL_SHARE)
     return replace(canary, phase=CanaryPhase.PROMOTED)
+
+
+def as_resumed(canary: CanaryStatus, now_ns: int) -> CanaryStatus:
+    """Return the status of a paused release that starts again from its first step."""
+    return replace(
+        _as_unpaused(canary),
+        phase=CanaryPhase.STARTING,
+        step=0,
+        since_ns=now_ns,
+        resumed_at_ns=now_ns,
+        analysis=None,
+    )
+
+
+def _as_unpaused(canary: CanaryStatus) -> CanaryStatus:
+    return replace(canary, is_held=False, is_withdrawn=False, verdict="")
 
 
 def select_track(view: View, task: Task, tasks: Iterable[Task]) -> list[Task]:
@@ -81,14 +97,16 @@ def select_track(view: View, task: Task, tasks: Iterable[Task]) -> list[Task]:
     return [t for t in tasks if service.is_canary_task(t) == service.is_canary_task(task)]
 
 
-def _continued(old: Service, new: Service, status: UpdateStatus) -> UpdateStatus:
+def _continued(old: Service, new: Service, status: UpdateStatus, now_ns: int) -> UpdateStatus:
     """Carry a release over a change that replaces no tasks."""
     canary = old.canary
     if canary is None or old.update is None:
         return status
     if canary.phase.keeps_stable and not new.spec.canary.is_enabled:
         verdict = "the strategy was changed to rolling"
-        canary = replace(canary, phase=CanaryPhase.PROMOTED, verdict=verdict, is_held=False)
+        canary = replace(_as_unpaused(canary), phase=CanaryPhase.PROMOTED, verdict=verdict)
+    elif canary.is_held and new.spec.canary != old.spec.canary:
+        canary = as_resumed(canary, now_ns)
     return replace(status, canary=canary, retired_revisions=old.update.retired_revisions)
 
 

@@ -117,6 +117,7 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
     yield from (describe_handover(item, "would take") for item in response.handovers)
     yield from (f"skep: {note}" for note in (*response.path_notes, *response.data_notes))
     yield from (f"skep: warning: {note}" for note in response.backup_notes)
+    yield from (f"skep: warning: {note}" for note in response.evidence_notes)
     for name in response.retained:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
     if not response.is_changed:

@@ -297,7 +297,10 @@ def update(options: ServiceUpdateOptions) -> None:
             _warn_of_image_problems(service)
         is_overridden = await _override_budget(cluster, service, options)
         if service.spec == before.spec and not is_overridden:
-            outcome = "resuming its update" if is_paused(before) else "nothing was changed"
+            is_held = before.canary is not None and before.canary.is_held
+            outcome = (
+                "resuming its update" if is_paused(before) or is_held else "nothing was changed"
+            )
             output.note(f"{service.name} is already up to date; {outcome}")
         _warn_of_steps(before, service)
         await _warn_of_conflicts(cluster, service)

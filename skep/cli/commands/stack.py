@@ -150,6 +150,7 @@ async def deploy_and_wait(
     runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)
     _note(f"image for {name}: {run.image}" for name, run in runs if run.image)
     _note(f"skep: warning: {note}" for note in (*response.image_notes, *response.backup_notes))
+    _note(f"skep: warning: {note}" for note in response.evidence_notes)
     _note(f"preview: {note}" for note in response.preview_notes)
     _note(f"skep: {note}" for note in response.path_notes)
     if options.message and not (response.created or response.updated or response.removed):

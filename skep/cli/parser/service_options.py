@@ -69,7 +69,7 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     canary_warmup: str | None
     canary_min_requests: str | None
     canary_timeout: str | None
-    canary_on_low_traffic: str | None
+    canary_on_no_evidence: str | None
     rollback_parallelism: str | None
     rollback_delay: str | None
     rollback_monitor: str | None

@@ -331,7 +331,9 @@ def _next_steps(
         return [*steps, *logs, why]
     if isinstance(error, UpdatePaused) and service.is_awaiting_promotion:
         promote = (f"skep service promote {name}", "release the new revision")
-        return [promote, (f"skep service abort {name}", "roll it back"), *logs, why]
+        again = (f"skep service update {name}", "judge it again from its first step")
+        steps = [promote, (f"skep service abort {name}", "roll it back")]
+        return [*steps, *[again] * service.spec.canary.is_judged, *logs, why]
     if isinstance(error, UpdatePaused) and update is not None:
         resume = (f"skep service update {name}", "resume the update")
         roll_back = (f"skep service rollback {name}", "roll back to the previous revision")

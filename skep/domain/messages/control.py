@@ -698,6 +698,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about the backups of the stack's volumes."""
     data_notes: tuple[str, ...] = ()
     """Warnings about data that the services no longer mount."""
+    evidence_notes: tuple[str, ...] = ()
+    """Warnings about automatic releases that will pause because they can have no evidence."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

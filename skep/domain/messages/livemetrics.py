@@ -25,10 +25,12 @@ class MetricsRequest(Struct, frozen=True, kw_only=True):
 
 
 class TaskCpu(Struct, frozen=True, kw_only=True):
-    """The CPU time that a task has used since it started."""
+    """The CPU time that a task has used since it started, and what it has received."""
 
     task_id: TaskId
     cpu_ns: int = 0
+    received_bytes: int | None = None
+    """See `TaskUsage.received_bytes`."""
 
 
 class BucketCounts(Struct, frozen=True, kw_only=True):

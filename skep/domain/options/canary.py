@@ -18,7 +18,7 @@ from skep.domain.spec.canary import (
     FULL_SHARE,
     CanaryPromotion,
     CanaryStep,
-    LowTrafficAction,
+    NoEvidenceAction,
     UpdateStrategy,
 )
 
@@ -105,7 +105,7 @@ _SETTINGS = (
         "keep-old", help="time that the old tasks keep running after a blue-green promotion"
     ),
     Option("judges_latency", _SWITCH, "latency").with_flag(
-        "latency", help="roll back a canary that is slower than the stable revision", default="true"
+        "latency", help="pause a canary that is slower than the stable revision", default="true"
     ),
     Option("warmup_ns", duration(), "warmup").with_flag(
         "warmup", help="time during which the latency of a new task is ignored"
@@ -116,8 +116,8 @@ _SETTINGS = (
     Option("timeout_ns", duration(SECOND_NS), "timeout").with_flag(
         "timeout", help="maximum time to wait for that number of requests"
     ),
-    Option("on_low_traffic", choice(*LowTrafficAction), "on_low_traffic").with_flag(
-        "on-low-traffic", help="action if a canary has had too few requests by its timeout"
+    Option("on_no_evidence", choice(*NoEvidenceAction), "on_no_evidence").with_flag(
+        "on-no-evidence", help="action if no requests show that an automatic release works"
     ),
 )
 _STRATEGY = Option(

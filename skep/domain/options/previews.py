@@ -38,7 +38,7 @@ CONTAINED = frozenset[str]().union(
     _paths(
         "services.canary.",
         """strategy promote share steps.* keep_old_ns judges_latency warmup_ns min_requests
-        timeout_ns on_low_traffic""",
+        timeout_ns on_no_evidence""",
     ),
     _paths(
         "services.ports.",

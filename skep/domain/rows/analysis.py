@@ -33,12 +33,39 @@ class RevisionTally(Struct, frozen=True, kw_only=True):
 
     requests: int = 0
     errors: int = 0
+    """See `BucketCounts` for this class of requests, and for the next three."""
+    rejected: int = 0
+    redirects: int = 0
+    unknown: int = 0
     latencies: tuple[int, ...] = ()
     """The histogram of the requests whose latency was judged, as in `BucketCounts`."""
     by_bucket: tuple[int, ...] = ()
     """The number of requests in each bucket."""
-    streams: int = 0
-    """How many of the requests were WebSockets, event streams or gRPC calls."""
+
+    @property
+    def known(self) -> int:
+        """The requests of which the router could tell the result."""
+        return self.requests - self.unknown
+
+    @property
+    def served(self) -> int:
+        """The requests that were successful or redirected."""
+        return self.known - self.errors - self.rejected
+
+
+class DependentsTally(Struct, frozen=True, kw_only=True):
+    """The requests to the routes of the services that depend on a service without routes."""
+
+    names: tuple[str, ...] = ()
+    """The names of the first few of those services."""
+    before: RouteCounts = RouteCounts()
+    """The requests of about two minutes before the canary first received traffic."""
+    during: RouteCounts = RouteCounts()
+    activity: float = 0.0
+    """The bytes that the canary's tasks have received, or else their CPU time in seconds."""
+    expected_activity: float = 0.0
+    """The canary's share of the activity of both revisions."""
+    is_activity_in_bytes: bool = False
 
 
 class EvidenceWindow(Struct, frozen=True, kw_only=True):
@@ -90,7 +117,19 @@ class CanaryAnalysis(Struct, frozen=True, kw_only=True):
     """How long there have been no metrics at all, or 0 if there are."""
     expected_requests: float = 0.0
     """How many of the completed requests the canary would have had at its configured shares."""
+    expected_served: float = 0.0
+    """How many requests the canary would have served, going by the stable revision or by its
+    dependents.
+    """
+    assigned_errors: float = 0.0
+    """The canary's excess of errors among the requests that the router assigned to a bucket."""
     share: int = 0
     """The canary's percentage of requests at the last observation."""
     evidence: tuple[CanaryEvidence, ...] = ()
     """One entry for all requests, and then one for each of the canary's buckets."""
+    rejections: tuple[CanaryEvidence, ...] = ()
+    """Like `evidence`, for the failures that any client can cause."""
+    redirects: tuple[CanaryEvidence, ...] = ()
+    """Like `evidence`, for redirects."""
+    dependents: DependentsTally | None = None
+    """Set instead of `canary` and `stable` for a service that is judged by its dependents."""

@@ -50,7 +50,13 @@ class CanaryStatus(Struct, frozen=True, kw_only=True):
     bucket_order: tuple[int, ...] = ()
     """All buckets, in the order in which the canary takes them over."""
     is_held: bool = False
-    """Whether an automatic canary has paused until a user promotes or aborts it."""
+    """Whether an automatic release has paused until a user promotes, aborts or resumes it."""
+    is_withdrawn: bool = False
+    """Whether it paused for a suspected regression, and has lost its share. Otherwise, it paused
+    for a lack of evidence.
+    """
+    resumed_at_ns: int = 0
+    """When a user last resumed the release, which starts its analysis again."""
     verdict: Text = ""
     """Why the release was promoted, aborted or paused."""
     analysis: CanaryAnalysis | None = None

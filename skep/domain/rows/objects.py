@@ -332,7 +332,7 @@ class Service(Object, frozen=True, kw_only=True):
         return (
             canary is not None
             and canary.phase is CanaryPhase.RUNNING
-            and canary.share == policy.share_at(canary.step)
+            and (canary.is_withdrawn or canary.share == policy.share_at(canary.step))
             and (canary.is_held or not policy.is_automatic)
         )
 

@@ -29,8 +29,8 @@ class CanaryPromotion(enum.Enum):
     MANUAL = "manual"
 
 
-class LowTrafficAction(enum.Enum):
-    """What happens to an automatic canary that has had too few requests by its timeout."""
+class NoEvidenceAction(enum.Enum):
+    """What happens to an automatic release of which only the health could be observed."""
 
     PROMOTE = "promote"
     PAUSE = "pause"
@@ -66,14 +66,14 @@ class CanaryPolicy(Struct, frozen=True, kw_only=True):
     keep_old_ns: int = 30 * SECOND_NS
     """How long the old tasks of a blue-green release keep running after the promotion."""
     judges_latency: bool = True
-    """Whether an automatic canary is also rolled back for being slower than the stable revision."""
+    """Whether an automatic canary is also paused for being slower than the stable revision."""
     warmup_ns: int = 30 * SECOND_NS
     """How long the latency of a new task is ignored."""
     min_requests: int = 300
-    """The number of requests that an automatic canary must serve before it is promoted."""
+    """The number of requests that an automatic canary must serve successfully."""
     timeout_ns: int = 600 * SECOND_NS
     """How long an automatic canary waits for `min_requests`."""
-    on_low_traffic: LowTrafficAction = LowTrafficAction.PROMOTE
+    on_no_evidence: NoEvidenceAction = NoEvidenceAction.PAUSE
 
     @property
     def is_enabled(self) -> bool:
@@ -96,6 +96,11 @@ class CanaryPolicy(Struct, frozen=True, kw_only=True):
     def is_judged(self) -> bool:
         """Whether this is an automatic canary, which advances through `effective_steps`."""
         return self.strategy is UpdateStrategy.CANARY and self.is_automatic
+
+    @property
+    def promotes_on_health(self) -> bool:
+        """Whether an automatic release is promoted even without evidence from requests."""
+        return self.on_no_evidence is NoEvidenceAction.PROMOTE
 
     @property
     def effective_steps(self) -> tuple[CanaryStep, ...]:

@@ -11,6 +11,7 @@ from skep.domain.base import ClusterId, NodeId, Pairs, ServiceId
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.attach import AttachRequest, SetRouterPortsResponse
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
+from skep.domain.messages.execution import TaskUsage
 from skep.domain.messages.livemetrics import (
     RouterCounters,
 )
@@ -274,8 +275,8 @@ class Worker:
             await asyncio.Event().wait()
         raise error
 
-    async def _cpu(self, machines: Sequence[TaskMachine]) -> list[int | None]:
-        return [self.read_cpu_ns(machine) for machine in machines]
+    async def _cpu(self, machines: Sequence[TaskMachine]) -> list[TaskUsage | None]:
+        return [TaskUsage(cpu_ns=self.read_cpu_ns(machine)) for machine in machines]
 
     async def _router(self, service_ids: tuple[ServiceId, ...]) -> RouterCounters | None:
         return self.read_router(service_ids) if self.proxy.is_up else None

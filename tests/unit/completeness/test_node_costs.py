@@ -182,7 +182,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "CanaryPolicy": {
         B.TASKS: "strategy share steps",
         B.SPEC: """promote test_host keep_old_ns judges_latency warmup_ns min_requests timeout_ns
-            on_low_traffic""",
+            on_no_evidence""",
     },
     "CanaryStep": {B.TASKS: "share", B.SPEC: "duration_ns"},
     # Jobs.

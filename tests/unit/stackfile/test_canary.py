@@ -31,7 +31,7 @@ def test_settings_are_read_and_interpolated() -> None:
 @pytest.mark.parametrize(
     "update",
     [
-        "x-canary: {steps: [5% for 1m], latency: false, on_low_traffic: pause}",
+        "x-canary: {steps: [5% for 1m], latency: false, on_no_evidence: promote}",
         "x-canary: {share: 0%}",
         "x-strategy: rolling, x-canary: {share: 20}",
         "x-strategy: blue-green, x-canary: {test_host: b.org, keep_old: 0s}",

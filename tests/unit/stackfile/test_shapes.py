@@ -47,7 +47,7 @@ SCALARS = {
     "deploy.update_config.x-canary.warmup": "1s",
     "deploy.update_config.x-canary.min_requests": "1",
     "deploy.update_config.x-canary.timeout": "10m",
-    "deploy.update_config.x-canary.on_low_traffic": "pause",
+    "deploy.update_config.x-canary.on_no_evidence": "promote",
     "deploy.resources.limits.cpus": "1",
     "deploy.resources.limits.memory": "1g",
     "deploy.resources.limits.pids": "1",

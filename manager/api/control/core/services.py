@@ -39,7 +39,7 @@ from skep.manager.orchestration.orchestrator.core.slots import is_live, may_serv
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.budgets import find_budget
-from skep.manager.orchestration.services.canary import abort
+from skep.manager.orchestration.services.canary import abort, resume
 from skep.manager.orchestration.services.canary_status import select_track
 from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.orchestration.services.runs import (
@@ -125,6 +125,9 @@ def update_service(
         _, release = write_spec(tx, request.stack, spec, new_id)
         service = find(tx, Service, service.id)
     changed = change_service(tx, service, spec, release=release)
+    # A deploy does not resume a release, because it may be meant for another service.
+    if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
+        changed = resume(tx, changed)
     check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
     changed = _check_neighbors(tx, changed, service.spec)

@@ -44,6 +44,7 @@ from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.checks import check_in_stack
+from skep.manager.workloads.resources.core.evidence_sources import warn_of_missing_evidence
 from skep.manager.workloads.resources.core.files import with_ids
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
@@ -142,6 +143,7 @@ def deploy_stack(
     for field, spec in written.items():
         writer.write(spec, field)
     project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
+    evidence_notes = warn_of_missing_evidence(tx, writer.updated)
     if is_changed or writer.before or removed or _is_unfinished(stack):
         stack = _start_update(tx, stack, request, writer.before, removed)
     data_notes += check_other_writers(
@@ -154,6 +156,7 @@ def deploy_stack(
         stack=stack,
         path_notes=(*volume_notes, *path_notes),
         backup_notes=backup_notes,
+        evidence_notes=evidence_notes,
         data_notes=data_notes,
         created=tuple(writer.created),
         updated=tuple(writer.updated),

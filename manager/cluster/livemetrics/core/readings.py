@@ -21,6 +21,7 @@ from skep.domain.messages.livemetrics import (
     MetricsResponse,
     RouterCounters,
     ServiceCounters,
+    TaskCpu,
 )
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.analysis import RouteCounts
@@ -67,6 +68,8 @@ class Reading:
     """The results of the new requests to the service's routes."""
     earlier: RouteCounts = field(default_factory=RouteCounts)
     """The results of about two minutes before them."""
+    received_per_s: dict[TaskId, float] = field(default_factory=dict)
+    """The bytes per second that each task received. Tasks without a network namespace have none."""
 
     @property
     def requests_per_s(self) -> float | None:
@@ -129,10 +132,10 @@ class Baselines:
             span_ns = new.at_ns - old.at_ns if old and new else 0
             if old and new and 0 < span_ns <= MAX_SPAN_NS:
                 increases = _subtract_routers(old.router, new.router)
-                used_ns = _subtract_cpu(old, new)
+                used = _subtract_tasks(old, new)
                 for task_id in request.task_ids:
-                    if task_id in used_ns and (task := view.get(Task, task_id)):
-                        readings[task.service_id].cpus[task_id] = used_ns[task_id] / span_ns
+                    if task_id in used and (task := view.get(Task, task_id)):
+                        _add_usage(readings[task.service_id], used[task_id], span_ns)
             for service_id in request.service_ids:
                 reading = readings[service_id]
                 if (increase := increases.get(service_id)) is None:
@@ -147,13 +150,22 @@ class Baselines:
         return readings
 
 
-def _subtract_cpu(old: MetricsResponse, new: MetricsResponse) -> dict[TaskId, int]:
-    before = {task.task_id: task.cpu_ns for task in old.tasks}
-    return {
-        task.task_id: task.cpu_ns - before[task.task_id]
-        for task in new.tasks
-        if task.task_id in before and task.cpu_ns >= before[task.task_id]
-    }
+def _add_usage(reading: Reading, used: TaskCpu, span_ns: int) -> None:
+    reading.cpus[used.task_id] = used.cpu_ns / span_ns
+    if used.received_bytes is not None:
+        reading.received_per_s[used.task_id] = used.received_bytes * SECOND_NS / span_ns
+
+
+def _subtract_tasks(old: MetricsResponse, new: MetricsResponse) -> dict[TaskId, TaskCpu]:
+    before, increases = {task.task_id: task for task in old.tasks}, {}
+    for task in new.tasks:
+        if (base := before.get(task.task_id)) is not None and task.cpu_ns >= base.cpu_ns:
+            received = None
+            if task.received_bytes is not None and base.received_bytes is not None:
+                received = max(task.received_bytes - base.received_bytes, 0)
+            used_ns = task.cpu_ns - base.cpu_ns
+            increases[task.task_id] = replace(task, cpu_ns=used_ns, received_bytes=received)
+    return increases
 
 
 def _subtract_routers(

@@ -150,6 +150,11 @@ def find_suspicion(evidence: Sequence[CanaryEvidence], *, include_raw: bool = Fa
     return Suspicion(weakest[column], CRITERIA[column], window)
 
 
+def is_short_of(count: int, expected: float) -> bool:
+    """Return whether `count` is at least a fifth below `expected`, and unlikely to be by chance."""
+    return count < min(0.8 * expected, expected - 3 * math.sqrt(expected))
+
+
 def sum_columns(rows: Iterable[Sequence[int]]) -> tuple[int, ...]:
     """Add rows of counts. Shorter rows are padded with zeros."""
     return tuple(map(sum, itertools.zip_longest(*rows, fillvalue=0)))

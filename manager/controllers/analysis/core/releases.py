@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
+from functools import reduce
 
 from skep.domain import ingress
-from skep.domain.base import replace
+from skep.domain.base import SECOND_NS, ServiceId, replace
 from skep.domain.messages.endpoints import is_serving
-from skep.domain.rows.analysis import CanaryAnalysis
+from skep.domain.rows.analysis import CanaryAnalysis, RouteCounts
 from skep.domain.rows.objects import Service
-from skep.domain.spec.routing import routing_of
-from skep.manager.cluster.livemetrics.core.readings import Reading, list_routers
+from skep.manager.cluster.livemetrics.core.readings import Query, Reading, list_routers
+from skep.manager.controllers.analysis.core.dependents import Observation
 from skep.manager.controllers.analysis.core.judge import Action, Decision, Interval
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.endpoints.core.canary import divide_traffic
 from skep.manager.orchestration.services import canary as transitions
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.resources.core.evidence_sources import EvidenceSource
 
 OUTDATED_ROUTER = (
     "the ingress router does not count requests by revision; run 'skep ingress enable' again, "
     "without disabling its service metrics"
 )
+# The number of dependents that a verdict names.
+NAMES_LIMIT = 3
 
 
 def identify_release(service: Service) -> Hashable:
@@ -31,29 +35,55 @@ def identify_release(service: Service) -> Hashable:
         return None
     if not (service.spec.canary.is_judged and status.phase.is_undecided and update.state.is_active):
         return None
-    return service.id, status.revision, update.started_at_ns
+    return service.id, status.revision, update.started_at_ns, status.resumed_at_ns
 
 
-def build_interval(
-    view: View, service: Service, reading: Reading, span_ns: int, now_ns: int
+def list_queries(sources: Mapping[ServiceId, EvidenceSource]) -> list[Query]:
+    """Return the metrics to read for the releases of these services."""
+    dependents = (row.id for source in sources.values() for row in source.dependents)
+    queries = {service_id: Query(service_id, requests=True) for service_id in dependents}
+    for service_id, source in sources.items():
+        is_internal = bool(source.dependents)
+        queries[service_id] = Query(service_id, cpu=is_internal, requests=not is_internal)
+    return list(queries.values())
+
+
+def build_interval(  # noqa: PLR0913 - independent inputs
+    view: View,
+    service: Service,
+    source: EvidenceSource,
+    readings: Mapping[ServiceId, Reading],
+    span_ns: int,
+    now_ns: int,
 ) -> Interval:
     """Return what the judge needs to know about the last `span_ns` of a release."""
     assert service.canary is not None, service
     if not service.spec.replicas:
         return Interval(span_ns, task_age_ns=0, health_only_reason="the service has no replicas")
-    ages_ns = [
-        now_ns - (task.healthy_at_ns or 0)
+    tasks = [
+        task
         for task in view.tasks_of_service(service.id)
         if task.revision == service.canary.revision and is_serving(task)
     ]
-    reason = ""
-    if not routing_of(service.spec).ports:
-        reason = "the service has no HTTP routes"
-    elif not (reading.request_rates or list_routers(view)):
-        reason = "the ingress router is not enabled"
-    is_complete = not reading.missing_routers
-    interval = Interval(span_ns, reading.buckets, min(ages_ns, default=None), is_complete, reason)
-    return interval._replace(task_ratio=_find_task_ratio(view, service))
+    age_ns = min((now_ns - (task.healthy_at_ns or 0) for task in tasks), default=None)
+    reading = readings[service.id]
+    if not source.dependents:
+        is_complete = not reading.missing_routers
+        ratio = _find_task_ratio(view, service)
+        return Interval(span_ns, reading.buckets, age_ns, is_complete, source.problem, ratio)
+    routed = [readings[row.id] for row in source.dependents]
+    rates, span_s = reading.received_per_s or reading.cpus, span_ns / SECOND_NS
+    seen = Observation(
+        names=tuple(sorted(row.name for row in source.dependents)[:NAMES_LIMIT]),
+        counts=reduce(RouteCounts.add, (item.routes for item in routed)),
+        earlier=reduce(RouteCounts.add, (item.earlier for item in routed)),
+        is_reported=any(item.request_rates for item in routed),
+        activity=span_s * sum(rates.values()),
+        canary_activity=span_s * sum(rates.get(task.id, 0.0) for task in tasks),
+        is_in_bytes=bool(reading.received_per_s),
+    )
+    is_complete = not any(item.missing_routers for item in routed)
+    return Interval(span_ns, (), age_ns, is_complete, dependents=seen)
 
 
 def _find_task_ratio(view: View, service: Service) -> float:
@@ -65,13 +95,13 @@ def _find_task_ratio(view: View, service: Service) -> float:
 
 def has_outdated_router(view: View) -> bool:
     """Return whether a router's settings prevent it from counting the requests of buckets."""
-    return not all(_has_service_metrics(row.spec.task.run.args) for row in list_routers(view))
+    return not all(_counts_buckets(row.spec.task.run.args) for row in list_routers(view))
 
 
-def _has_service_metrics(arguments: Sequence[str]) -> bool:
+def _counts_buckets(arguments: Sequence[str]) -> bool:
     prefix = f"{ingress.SERVICE_METRICS_FLAG}=".lower()
     flags = [flag for flag in map(str.lower, arguments) if flag.startswith(prefix)]
-    return flags[-1:] == [f"{prefix}true"]
+    return flags[-1:] == [f"{prefix}true"] and set(ingress.PROGRESS_FLAGS) <= set(arguments)
 
 
 def apply_decision(
@@ -93,5 +123,7 @@ def apply_decision(
             transitions.promote(tx, service, decision.verdict)
         case Action.PAUSE:
             transitions.hold(tx, service, decision.verdict)
+        case Action.WITHDRAW:
+            transitions.withdraw(tx, service, decision.verdict)
         case Action.ROLL_BACK:
             transitions.abort(tx, service, decision.verdict, find_rollback_denial)

@@ -14,6 +14,7 @@ from skep.domain.rows.states import FAILURES, TaskState
 from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import StackSpec
 from skep.domain.stackstatus import has_failed
+from skep.explain.canary import describe_release
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
 from skep.manager.database.store.core.tables import View
@@ -58,6 +59,8 @@ class Workloads:
                 yield self._check_job(service, owner)
             elif not service.spec.mode.is_job:
                 yield self._check_update(service, owner)
+                if service.update is not None and service.update.canary is not None:
+                    yield _check_canary(service)
                 if service.spec.replicas or service.is_sleeping or not service.spec.mode.is_counted:
                     yield self._check_service(service, owner)
 
@@ -184,6 +187,19 @@ class Workloads:
             or task.status.state in FAILURES
             or self._now_ns - task.created_at_ns > STARTUP_DELAY_S * SECOND_NS
         )
+
+
+def _check_canary(service: Service) -> Condition:
+    key, name, canary = f"canary/{service.id}", service.name, service.canary
+    if canary is None or not canary.is_held:
+        return Condition(key, State.HEALTHY, f"Release of service {name} is no longer paused")
+    cause = "a suspected regression" if canary.is_withdrawn else "a lack of evidence"
+    lines = (
+        describe_release(service),
+        f"Decide with: skep service promote {name}, or skep service abort {name}",
+    )
+    title = f"Release of service {name} is paused for {cause}"
+    return Condition(key, State.FAILING, title, lambda: lines, 0.0, f"{service.revision} {cause}")
 
 
 def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:

@@ -22,6 +22,7 @@ from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
 from skep.domain.tasktext import Text
+from skep.explain.canary import BLUE_GREEN_GAP
 from skep.explain.conditions import explain_status
 from skep.manager.orchestration.orchestrator.core.desired_slots import DesiredSlots, desired_slots
 from skep.manager.orchestration.orchestrator.core.plan import Plan
@@ -157,7 +158,7 @@ def _next_status(
     if canary.phase is CanaryPhase.SWITCHED:
         is_over = _is_due(now_ns, canary.since_ns + policy.keep_old_ns, plan)
         return replace(canary, phase=CanaryPhase.PROMOTED, since_ns=now_ns) if is_over else canary
-    share = policy.share_at(canary.step)
+    share = 0 if canary.is_withdrawn else policy.share_at(canary.step)
     if canary.phase is CanaryPhase.RUNNING and share != canary.share:
         canary = replace(canary, phase=CanaryPhase.STARTING, since_ns=now_ns)
     canary = replace(canary, share=min(share, canary.share))
@@ -168,6 +169,8 @@ def _next_status(
         return replace(canary, phase=CanaryPhase.RUNNING, share=share, since_ns=now_ns)
     is_automatic = policy.is_blue_green and policy.is_automatic and not canary.is_held
     if is_automatic and _is_due(now_ns, healthy_at_ns + monitor_ns, plan):
+        if not policy.promotes_on_health:
+            return replace(canary, is_held=True, verdict=f"no evidence: {BLUE_GREEN_GAP}")
         verdict = f"all tasks were healthy for {monitor_ns / SECOND_NS:g} s; only health was judged"
         return as_promoted(snapshot.service, verdict, now_ns)
     return canary

@@ -63,7 +63,9 @@ def only_step(share: int, duration_s: int) -> CanaryPolicy:
 )
 def test_one_backlog_is_not_a_regression(start_s: int, end_s: int, responses: Responses) -> None:
     assert judge(during(start_s, end_s, responses)).startswith("180 promote")
-    assert "roll back" in judge(during(start_s, end_s + 9, responses))
+    assert ("roll back" if responses[1] else "withdraw") in judge(
+        during(start_s, end_s + 9, responses)
+    )
 
 
 def test_separate_backlogs_do_not_add_up_but_intermittent_failures_do() -> None:
@@ -89,7 +91,7 @@ def test_a_verdict_has_the_numbers_of_the_window_that_decided() -> None:
         "with 0 of 800 requests (0.0%) for revision 1"
     )
     assert judge(during(120, 600, SLOW)) == (
-        "171 roll back: revision 2 had a latency above 250 ms in 1700 of 1700 requests (100.0%) in "
+        "171 withdraw: revision 2 had a latency above 250 ms in 1700 of 1700 requests (100.0%) in "
         "the last 51 s, compared with 0 of 1700 requests (0.0%) for revision 1"
     )
 
@@ -98,9 +100,9 @@ def test_a_busier_canary_task_may_be_slower() -> None:
     def judge_at(share: int, latency_s: float) -> str:
         return judge(lambda _: (latency_s, 0), lambda _: (0.2, 0), only_step(share, 120))
 
-    assert "roll back" in judge_at(50, 0.8)
+    assert "withdraw" in judge_at(50, 0.8)
     assert "promote" in judge_at(75, 0.8)
-    assert "roll back" in judge_at(75, 2.0)
+    assert "withdraw" in judge_at(75, 2.0)
 
 
 def test_latency_is_not_compared_with_a_revision_that_serves_nothing() -> None:
@@ -120,5 +122,5 @@ def test_servers_with_queues(servers: Servers) -> None:
         return simulate_queues(Random(seed), servers).decision.action
 
     assert {decide(servers, seed) for seed in range(5)} == {Action.PROMOTE}
-    assert decide(servers._replace(slowdown=5), 0) is Action.ROLL_BACK
+    assert decide(servers._replace(slowdown=5), 0) in (Action.WITHDRAW, Action.ROLL_BACK)
     assert decide(servers._replace(canary_errors=1 / 3), 0) is Action.ROLL_BACK

@@ -140,7 +140,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     },
     "PathResponse": {MATCHED: "request_id unavailable_engines", NESTED: "statuses volumes"},
     "MetricsResponse": {MATCHED: "request_id", VALIDATED: "at_ns", NESTED: "tasks router"},
-    "TaskCpu": {MATCHED: "task_id", SCALAR: "cpu_ns"},
+    "TaskCpu": {MATCHED: "task_id", SCALAR: "cpu_ns received_bytes"},
     "RouterCounters": {MATCHED: "epoch", NESTED: "services"},
     "ServiceCounters": {
         MATCHED: "service_id",
