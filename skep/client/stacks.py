@@ -31,6 +31,8 @@ from skep.domain.messages.control import (
     DeployStackResponse,
     GetClusterRequest,
     GetClusterResponse,
+    ListRevisionsRequest,
+    ListRevisionsResponse,
     ListServicesRequest,
     ListServicesResponse,
     ListStackRevisionsRequest,
@@ -45,13 +47,14 @@ from skep.domain.messages.control import (
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.partial_deploy import select_services
 from skep.domain.releases import with_release
+from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.domain.stackhistory import default_rollback_target
 from skep.errors import ErrorKind, OperationError, Rejected
-from skep.explain.stacks import no_rollback_target
+from skep.explain.stacks import missing_revision, no_rollback_target
 
 if TYPE_CHECKING:
     from skep.client.adapters.stackfiles import Sources
@@ -571,6 +574,24 @@ class Stacks(StackLifecycle):
         )
         return response.revisions
 
+    async def service_history(self, ref: str, *, allow_stale: bool = False) -> tuple[Revision, ...]:
+        """List the revisions of all services of a stack, which share the stack's numbers.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The retained revisions, latest first. A number that `history` does not have is a change
+                outside a deploy, such as a restart.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
+        request = ListRevisionsRequest(stack=ref, allow_stale=allow_stale)
+        return (await self._caller.call("ListRevisions", request, ListRevisionsResponse)).revisions
+
     async def rollback(
         self, ref: str, revision: int | None = None, *, force: bool = False, message: str = ""
     ) -> DeployStackResponse:
@@ -618,10 +639,7 @@ class Stacks(StackLifecycle):
                     message=message,
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
-        numbers = ", ".join(str(row.number) for row in revisions) or "none"
-        raise NotFound(
-            f"revision {revision} of stack {ref!r} not found; available revisions: {numbers}"
-        )
+        raise NotFound(missing_revision(ref, revision, revisions, await self.service_history(ref)))
 
     async def list_downgrades(self, ref: str, revision: int) -> tuple[str, ...]:
         """List the services that would require `force` to roll back.

@@ -314,6 +314,7 @@ class Stacks(Blocking[stacks.Stacks]):
     promote = blocking(stacks.Stacks.promote)
     deploy_file = blocking(stacks.Stacks.deploy_file)
     history = blocking(stacks.Stacks.history)
+    service_history = blocking(stacks.Stacks.service_history)
     rollback = blocking(stacks.Stacks.rollback)
     list_downgrades = blocking(stacks.Stacks.list_downgrades)
     status = blocking(stacks.Stacks.status)

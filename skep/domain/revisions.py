@@ -1,9 +1,13 @@
-"""Distinguishes the releases of a service from changes to its replica count."""
+"""Compares the revisions of a service, and relates their numbers to its stack's."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from skep.domain.base import replace
 from skep.domain.fencing import without_default_fencing
+from skep.domain.rows.objects import Revision
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.service import ServiceSpec
 
 
@@ -25,3 +29,25 @@ def is_same_definition(old: ServiceSpec, new: ServiceSpec) -> bool:
         written_defaults=new.written_defaults,
         task=replace(old.task, force_update=new.task.force_update),
     )
+
+
+def is_service_number(revisions: Sequence[StackRevision], number: int) -> bool:
+    """Return whether a stack's retained revisions have left a number to individual services."""
+    is_later = all(row.number < number for row in revisions)
+    return is_later or any(0 < row.predecessor < number < row.number for row in revisions)
+
+
+def resolve_revision(
+    revisions: Iterable[Revision], stack_revisions: Iterable[StackRevision], number: int
+) -> Revision | None:
+    """Return the revision of a service that a number stands for, or None if there is none.
+
+    A stack revision that did not change the service stands for the revision that it left in place.
+    """
+    rows = sorted(revisions, key=lambda row: -row.number)
+    specs = [spec for row in stack_revisions if row.number == number for spec in row.spec.services]
+    for row in rows:
+        if row.number == number:
+            return row
+    earlier = (row for row in rows if row.number < number)
+    return next((r for r in earlier if any(is_same_definition(r.spec, s) for s in specs)), None)

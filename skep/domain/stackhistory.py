@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from skep.domain.base import replace
 from skep.domain.releases import with_preserved_fields
-from skep.domain.rows.stacks import RevisionOutcome, StackRevision
+from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.service import StackSpec
 
 

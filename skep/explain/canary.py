@@ -34,7 +34,7 @@ def describe_release(service: Service) -> str:
     canary, policy = service.canary, service.spec.canary
     if canary is None or not canary.phase.keeps_stable:
         return ""
-    revision = f"revision {service.revision}"
+    revision = f"revision {canary.revision}"
     if canary.phase is CanaryPhase.SWITCHED:
         standby = duration_text(policy.keep_old_ns)
         return f"{revision} receives all traffic; the old tasks stay on standby for {standby}"

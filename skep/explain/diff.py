@@ -235,11 +235,3 @@ def stack_changes(old: StackSpec, new: StackSpec) -> dict[str, list[Change] | st
         if service_changes:
             by_service[spec.name] = service_changes
     return by_service | dict.fromkeys(before, "removed")
-
-
-def stack_summary(old: StackSpec, new: StackSpec) -> str:
-    """Summarize a stack's changes, such as "web: image; db removed"."""
-    return "; ".join(
-        f"{name} {change}" if isinstance(change, str) else f"{name}: {summary(change)}"
-        for name, change in stack_changes(old, new).items()
-    )

@@ -11,10 +11,10 @@ from skep.domain.messages.history import GetHistoryResponse
 from skep.domain.releases import release_identity, with_preserved_fields
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.explain import diff
+from skep.domain.rows.updates import RevisionOutcome
 from skep.explain.advice import command, join, logs_command
+from skep.explain.changelog import Release
 from skep.explain.services import Observation
-from skep.explain.stacks import partial_note
 from skep.explain.text import format_duration, times
 
 # A problem that starts later than this after a release is not attributed to it.
@@ -27,32 +27,19 @@ REGRESSION_FACTOR = 4.0
 RECENT_S = 300
 
 
-def describe_changes(revisions: Sequence[StackRevision]) -> dict[int, str]:
-    """Summarize what each revision changed. The summaries name fields, but never their values."""
-    rows = {row.number: row for row in revisions}
-    summaries = {}
-    for row in revisions:
-        before = rows.get(row.predecessor)
-        changes = ""
-        if before is not None:
-            is_redacted = diff.list_caveats(row.spec.services)
-            unknown = "stack settings or hidden values" if is_redacted else "stack settings"
-            changes = diff.stack_summary(before.spec, row.spec) or unknown
-        summaries[row.number] = "; ".join(filter(None, (row.note, partial_note(row), changes)))
-    return summaries
-
-
-def describe_outcome(row: StackRevision) -> str:
+def describe_outcome(outcome: RevisionOutcome | None) -> str:
     """Return a revision's outcome, such as "rolled back"."""
-    return "" if row.outcome is None else row.outcome.value.replace("_", " ")
+    return "" if outcome is None else outcome.value.replace("_", " ")
 
 
-def describe_commit(row: StackRevision) -> str:
+def describe_commit(row: StackRevision | None) -> str:
     """Return a revision's abbreviated Git commit, in the format of `git describe --dirty`."""
-    return row.git_commit and row.git_commit[:7] + ("-dirty" if row.is_dirty else "")
+    if row is None or not row.git_commit:
+        return ""
+    return row.git_commit[:7] + ("-dirty" if row.is_dirty else "")
 
 
-def author_name(row: StackRevision) -> str:
+def author_name(row: StackRevision | Release) -> str:
     """Return the name of a revision's author, without the role.
 
     A request on a manager's local socket has no user, and is attributed to that manager.

@@ -11,6 +11,8 @@ from skep.domain.messages.control import (
     StackView,
     StackWarningCode,
 )
+from skep.domain.revisions import is_service_number
+from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
@@ -169,6 +171,20 @@ def no_rollback_target(name: str, revisions: Sequence[StackRevision]) -> str:
         f"{error}: the other retained revisions failed, were rolled back, or are not older than "
         f"the running release; select one with --to (see skep stack history {name})"
     )
+
+
+def missing_revision(
+    name: str, number: int, revisions: Sequence[StackRevision], services: Sequence[Revision]
+) -> str:
+    """Explain why a stack has no revision with this number, given its services' revisions."""
+    changed = [row.spec.name for row in services if row.number == number]
+    if changed and is_service_number(revisions, number):
+        return (
+            f"revision {number} of stack {name!r} changed only {', '.join(changed)}, outside a "
+            f"deploy; see: skep service history {changed[0]}"
+        )
+    numbers = ", ".join(str(row.number) for row in revisions) or "none"
+    return f"revision {number} of stack {name!r} not found; available revisions: {numbers}"
 
 
 def partial_note(revision: StackRevision) -> str:

@@ -9,30 +9,31 @@ from skep.ui.calls import BadRequest, Params, Plan, require_str
 
 async def promote(cluster: Cluster, params: Params) -> Plan:
     """Plan the promotion of a service's new revision."""
-    service = await _find_releasing(cluster, params)
+    service, number = await _find_releasing(cluster, params)
     pace = "at once" if service.spec.canary.is_blue_green else "as its old tasks are replaced"
     return Plan(
-        effects=(f"revision {service.revision} of {service.name} will get all traffic {pace}",),
+        effects=(f"revision {number} of {service.name} will get all traffic {pace}",),
         command=f"skep service promote {service.name}",
-        apply=lambda: cluster.services.promote(service.id, revision=service.revision),
+        apply=lambda: cluster.services.promote(service.id, revision=number),
     )
 
 
 async def abort(cluster: Cluster, params: Params) -> Plan:
     """Plan the abort of a service's release."""
-    service = await _find_releasing(cluster, params)
-    effects = [f"revision {service.revision} of {service.name} will lose its traffic and stop"]
+    service, number = await _find_releasing(cluster, params)
+    effects = [f"revision {number} of {service.name} will lose its traffic and stop"]
     if service.stack_id is not None:
         effects.append("other services of the same deploy will be rolled back too")
     return Plan(
         effects=tuple(effects),
         command=f"skep service abort {service.name}",
-        apply=lambda: cluster.services.abort(service.id, revision=service.revision),
+        apply=lambda: cluster.services.abort(service.id, revision=number),
     )
 
 
-async def _find_releasing(cluster: Cluster, params: Params) -> Service:
+async def _find_releasing(cluster: Cluster, params: Params) -> tuple[Service, int]:
+    """Return a service and the revision of its canary."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     if service.canary is None:
         raise BadRequest(f"{service.name} has no canary or blue-green release in progress")
-    return service
+    return service, service.canary.revision

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
 from skep.explain import diagnosis, releases
 from skep.explain import diff as differ
+from skep.explain.changelog import Release, list_releases
 from skep.explain.conditions import describe_status
 from skep.explain.jobs import diagnose
 from skep.explain.series import has_other_protocols
@@ -66,11 +67,11 @@ class RevisionDetails(Struct, frozen=True, kw_only=True):
     """Whether the user can roll back to this revision."""
     can_compare: bool = False
     """Whether a service's revision has a retained predecessor."""
+    outcome: str = ""
     author: str = ""
     """This and the following fields are set only for a stack's revisions."""
     commit: str = ""
     message: str = ""
-    outcome: str = ""
     failure: str = ""
 
 
@@ -168,6 +169,7 @@ def _build_revisions(
                 is_present=revision.number == current,
                 can_return=revision.number != current and revision.number in permissions.revisions,
                 can_compare=previous is not None,
+                outcome=releases.describe_outcome(revision.outcome),
             )
         )
     return tuple(details)
@@ -207,31 +209,33 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
     """Return a stack's diagnosis, revisions and stack file."""
     current = await cluster.stacks.get(require_str(params, "ref"))
     permissions = await cluster.users.permissions(stack=current.name)
-    revisions = await cluster.stacks.history(current.id)
-    changes = await compute(releases.describe_changes, revisions)
+    services = await cluster.stacks.service_history(current.id)
+    entries = await compute(list_releases, await cluster.stacks.history(current.id), services)
     return StackDetails(
         name=current.name,
         revision=current.revision,
         story=await cluster.stacks.why(current.id, cli_flags=str(params.get("at", ""))),
-        revisions=tuple(
-            RevisionDetails(
-                number=row.number,
-                created=viewmodels.to_seconds(row.created_at_ns),
-                image="",
-                what=changes[row.number],
-                author=releases.author_name(row),
-                commit=releases.describe_commit(row),
-                message=row.message,
-                outcome=releases.describe_outcome(row),
-                failure=str(row.failure),
-                is_present=row.number == current.revision,
-                can_return=row.number != current.revision and not permissions.denial_reason,
-            )
-            for row in revisions
-        ),
+        revisions=tuple(_build_release(entry, current.revision, permissions) for entry in entries),
         file=await compute(stacks.write, current.spec),
         can_deploy=not permissions.denial_reason,
         can_read_logs=permissions.can_read_logs,
+    )
+
+
+def _build_release(entry: Release, current: int, permissions: Permissions) -> RevisionDetails:
+    row = entry.revision
+    return RevisionDetails(
+        number=entry.number,
+        created=viewmodels.to_seconds(entry.created_at_ns),
+        image="",
+        what=entry.changes,
+        author=releases.author_name(entry),
+        commit=releases.describe_commit(row),
+        message="" if row is None else row.message,
+        outcome=releases.describe_outcome(entry.outcome),
+        failure="" if row is None else str(row.failure),
+        is_present=entry.number == current,
+        can_return=row is not None and row.number != current and not permissions.denial_reason,
     )
 
 

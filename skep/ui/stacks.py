@@ -29,7 +29,7 @@ from skep.explain import diff as differ
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
-from skep.explain.stacks import downgrade_warning, no_rollback_target
+from skep.explain.stacks import downgrade_warning, missing_revision, no_rollback_target
 from skep.explain.storage import anonymous_volume_notes, may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
@@ -327,9 +327,8 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         raise BadRequest(no_rollback_target(stack.name, history))
     spec = specs.get(revision)
     if spec is None:
-        raise BadRequest(
-            f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
-        )
+        services = await cluster.stacks.service_history(stack.id)
+        raise BadRequest(missing_revision(stack.name, revision, history, services))
     plan = await cluster.stacks.plan(
         spec, prune=True, resolve_image=ResolveImage.NEVER, rollback=True
     )

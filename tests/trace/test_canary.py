@@ -173,7 +173,7 @@ def test_crash_rolls_back_and_the_same_revision_can_be_tried_again() -> None:
     stage.run()
     promote(stage)
     wait(stage)
-    assert running(stage) == [2, 2, 2, 2]
+    assert running(stage) == [4, 4, 4, 4]
 
 
 @both_strategies

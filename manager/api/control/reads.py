@@ -20,7 +20,6 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Config, Network, Secret, Service, Task, Volume
 from skep.domain.rows.pool import GetStorageRequest, StorageView
 from skep.domain.rows.stacks import Stack
-from skep.domain.stackhistory import with_outcomes
 from skep.errors import CallError, Code
 from skep.manager.api.control.core.task_lists import list_tasks
 from skep.manager.cluster.leader.client import LeaderClient
@@ -34,7 +33,14 @@ from skep.manager.workloads.authorization.core import audit, permissions
 from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from skep.manager.workloads.images.core import registry
 from skep.manager.workloads.images.core.cached import list_cache_statuses
-from skep.manager.workloads.resources.core import autolock, files, networks, storage, volumes
+from skep.manager.workloads.resources.core import (
+    autolock,
+    files,
+    networks,
+    outcomes,
+    storage,
+    volumes,
+)
 from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.datapaths import list_path_problems
 from skep.manager.workloads.resources.core.find import find
@@ -252,8 +258,12 @@ class Reads:
     def _list_revisions(
         self, request: control.ListRevisionsRequest
     ) -> control.ListRevisionsResponse:
-        service = find(self._tables, Service, request.service)
-        rows = sorted(self._tables.revisions_of(service.id), key=lambda row: -row.number)
+        if request.stack:
+            stack = find(self._tables, Stack, request.stack)
+            rows = outcomes.list_stack_service_history(self._tables, stack)
+        else:
+            service = find(self._tables, Service, request.service)
+            rows = outcomes.list_service_history(self._tables, service)
         return control.ListRevisionsResponse(revisions=tuple(rows), version=self._version)
 
     def _get_task(self, request: control.GetRequest) -> Task:
@@ -284,7 +294,7 @@ class Reads:
             rows[0] = replace(rows[0], failure=failure, abandoned_at_ns=rows[0].updated_at_ns)
         target = next((row.spec for row in rows if row.number == request.rollback_to), None)
         return control.ListStackRevisionsResponse(
-            revisions=with_outcomes(rows),
+            revisions=outcomes.list_stack_history(self._tables, stack, rows),
             version=self._version,
             downgrades=() if target is None else downgraded_services(self._tables, stack, target),
         )

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from skep.domain.base import replace
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import StackUpdate
+from skep.domain.rows.updates import RevisionOutcome, StackUpdate
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -66,6 +66,26 @@ def find_revision_after(view: View, service: Service, number: int) -> Revision |
     """Return the revision that replaced revision `number` of a service, if it is retained."""
     rows = view.revisions_of(service.id)
     return next((row for row in rows if row.predecessor == number), None)
+
+
+def evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> RevisionOutcome | None:
+    """Return how a service's next revision ends its current one, or None if its rollout goes on."""
+    update, canary = old.update, old.canary
+    has_same_tasks = new.task_revision == old.task_revision
+    if canary is not None and canary.phase.keeps_stable and not has_same_tasks:
+        if is_rollback:
+            return RevisionOutcome.ABORTED
+        if canary.phase.is_undecided:
+            return RevisionOutcome.NEVER_PROMOTED
+        return RevisionOutcome.SUPERSEDED
+    is_finished = update is None or not (update.state.is_active or update.state.is_paused)
+    if has_same_tasks and not is_finished:
+        return None
+    if is_rollback:
+        return RevisionOutcome.ROLLED_BACK
+    if update is None or is_finished:
+        return RevisionOutcome.SUPERSEDED
+    return RevisionOutcome.FAILED if update.state.is_paused else RevisionOutcome.REPLACED
 
 
 def _list_services(view: View, stack: Stack) -> Iterator[Service]:

@@ -34,7 +34,7 @@ from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images
-from skep.manager.orchestration.services.numbering import next_service_number
+from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
 from skep.manager.orchestration.services.scaling import (
@@ -57,7 +57,7 @@ def create(tx: Transaction, service: Service, release: int = 0) -> Service:
     service = with_writers(tx, replace(service, spec=spec))
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
-    _add_revision(tx, service, 0, "created")
+    _add_revision(tx, None, service, "created")
     return service
 
 
@@ -94,6 +94,8 @@ def change(  # noqa: PLR0913 - independent options
         changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
     else:
         changed = _with_spec(tx, service, spec, release)
+        if not is_rollback and _retries_canary(tx, service, changed):
+            changed = replace(changed, task_revision=changed.revision)
         changed = replace(changed, update=_status_after(tx, service, changed))
         changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
@@ -101,7 +103,7 @@ def change(  # noqa: PLR0913 - independent options
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     if not is_scaling:
-        _add_revision(tx, changed, service.revision, "")
+        _add_revision(tx, service, changed, "", is_rollback=is_rollback)
     return changed
 
 
@@ -281,7 +283,7 @@ def roll_back(  # noqa: PLR0913 - independent options
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
     note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
-    _add_revision(tx, rolled_back, service.revision, note, to)
+    _add_revision(tx, service, rolled_back, note, to, is_rollback=True)
     return rolled_back
 
 
@@ -488,6 +490,16 @@ def _task_revision(tx: Transaction, service: Service, spec: ServiceSpec, number:
     return number
 
 
+def _retries_canary(view: View, old: Service, new: Service) -> bool:
+    """Return whether a change starts a canary of an earlier version that has no tasks left.
+
+    Its tasks, metrics and verdict then get the number of the new release, and not the old one's.
+    """
+    kept = {old.task_revision, *(() if old.canary is None else (old.canary.stable_revision,))}
+    kept.update(task.revision for task in view.tasks_of_service(old.id) if not task.is_terminal)
+    return new.spec.canary.is_enabled and new.task_revision not in kept
+
+
 def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus | None:
     """Return the update status for a service with a new spec."""
     status = old.update
@@ -562,8 +574,14 @@ def _with_resolved_policy(
     return replace(status, policy=policy, may_stop_first=is_order_inferred)
 
 
-def _add_revision(
-    tx: Transaction, service: Service, predecessor: int, note: str, restored: Revision | None = None
+def _add_revision(  # noqa: PLR0913 - the fields of the row
+    tx: Transaction,
+    old: Service | None,
+    service: Service,
+    note: str,
+    restored: Revision | None = None,
+    *,
+    is_rollback: bool = False,
 ) -> None:
     principal = derive_principal(tx, service, service.spec)
     spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
@@ -572,7 +590,10 @@ def _add_revision(
             id=revision_id(service.id, service.revision),
             service_id=service.id,
             number=service.revision,
-            predecessor=predecessor,
+            predecessor=0 if old is None else old.revision,
+            predecessor_outcome=None
+            if old is None
+            else evaluate_ending(old, service, is_rollback=is_rollback),
             spec=service.spec,
             task_revision=service.task_revision,
             note=note,

@@ -15,10 +15,13 @@ from skep.cli.parser.service import ServiceDiffOptions, ServiceHistoryOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.domain.revisions import resolve_revision
 from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import TaskState
 from skep.explain import diff as differ
 from skep.explain import text
+from skep.explain.releases import describe_outcome
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
@@ -68,6 +71,7 @@ def fields(
         Field("created", "CREATED", lambda revision: to_seconds(revision.created_at_ns), ago),
         Field("image", "IMAGE", lambda revision: revision.spec.task.run.image),
         Field("running", "TASKS", tasks_of),
+        Field("outcome", "OUTCOME", lambda revision: describe_outcome(revision.outcome)),
         Field("", "CHANGES", description),
         Field("changes", "", changes),
         Field("note", "", lambda revision: revision.note),
@@ -80,7 +84,8 @@ async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
     """Show the differences between two revisions."""
     service = (await cluster.services.get(options.ref)).service
     revisions = await cluster.services.history(service.id)
-    old, new = _select_revisions(service, revisions, options)
+    deploys = await cluster.stacks.history(service.stack_id) if service.stack_id else ()
+    old, new = _select_revisions(service, revisions, deploys, options)
     differences = differ.release_changes(old.spec, new.spec)
     for caveat in differ.list_caveats((old.spec, new.spec)):
         output.note(f"skep: note: {caveat}")
@@ -104,26 +109,28 @@ def colorize(line: str) -> str:
 
 
 def _select_revisions(
-    service: Service, revisions: Sequence[Revision], options: ServiceDiffOptions
+    service: Service,
+    revisions: Sequence[Revision],
+    deploys: Sequence[StackRevision],
+    options: ServiceDiffOptions,
 ) -> tuple[Revision, Revision]:
     """Return the two revisions to compare. Raises Failure."""
-    by_number = {revision.number: revision for revision in revisions}
-    new = _get_revision(
-        service, by_number, service.revision if options.new is None else options.new
-    )
+
+    def get(number: int) -> Revision:
+        if row := resolve_revision(revisions, deploys, number):
+            return row
+        available = ", ".join(str(row.number) for row in reversed(revisions)) or "none"
+        raise Failure(f"{service.name} has no revision {number}; available revisions: {available}")
+
+    new = get(service.revision if options.new is None else options.new)
     if options.old is not None:
-        return _get_revision(service, by_number, options.old), new
-    earlier = [number for number in by_number if number < new.number]
-    if not earlier:
+        return get(options.old), new
+    if options.new not in (None, new.number):
+        return new, new  # That revision of the stack did not change the service.
+    earlier = next((row for row in revisions if row.number < new.number), None)
+    if earlier is None:
         raise Failure(
             f"{service.name} has no revision before {new.number} to compare with; see 'skep "
             f"service history {service.name}'"
         )
-    return by_number[max(earlier)], new
-
-
-def _get_revision(service: Service, by_number: dict[int, Revision], number: int) -> Revision:
-    if number not in by_number:
-        available = ", ".join(map(str, sorted(by_number))) or "none"
-        raise Failure(f"{service.name} has no revision {number}; available revisions: {available}")
-    return by_number[number]
+    return earlier, new

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -26,7 +26,8 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.stackhistory import default_rollback_target
 from skep.explain import diff as differ
 from skep.explain import releases, text
-from skep.explain.stacks import downgrade_warning
+from skep.explain.changelog import Release, list_releases
+from skep.explain.stacks import downgrade_warning, missing_revision
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
@@ -37,31 +38,40 @@ MESSAGE_WIDTH = 50
 @session.on_cluster
 async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
     """List a stack's revisions, latest first."""
+    services = await cluster.stacks.service_history(options.ref, allow_stale=options.stale)
     revisions = await cluster.stacks.history(options.ref, allow_stale=options.stale)
-    changes = releases.describe_changes(revisions)
-    fields: Fields[StackRevision] = (
-        Field("revision", "REVISION", lambda row: row.number),
-        Field("created", "CREATED", lambda row: to_seconds(row.created_at_ns), ago),
+    entries = list_releases(revisions, services)
+
+    def read(
+        get: Callable[[StackRevision], object], default: object
+    ) -> Callable[[Release], object]:
+        return lambda entry: default if entry.revision is None else get(entry.revision)
+
+    fields: Fields[Release] = (
+        Field("revision", "REVISION", lambda entry: entry.number),
+        Field("created", "CREATED", lambda entry: to_seconds(entry.created_at_ns), ago),
         Field("author", "AUTHOR", releases.author_name),
-        Field("", "COMMIT", releases.describe_commit),
-        Field("commit", "", lambda row: row.git_commit),
-        Field("dirty", "", lambda row: row.is_dirty),
-        Field("outcome", "OUTCOME", releases.describe_outcome),
-        Field("services", "SERVICES", lambda row: len(row.spec.services), is_hidden=True),
+        Field("", "COMMIT", lambda entry: releases.describe_commit(entry.revision)),
+        Field("commit", "", read(lambda row: row.git_commit, "")),
+        Field("dirty", "", read(lambda row: row.is_dirty, False)),
+        Field("outcome", "OUTCOME", lambda entry: releases.describe_outcome(entry.outcome)),
+        Field(
+            "services", "SERVICES", read(lambda row: len(row.spec.services), None), is_hidden=True
+        ),
         Field(
             "message",
             "MESSAGE",
-            lambda row: row.message,
+            read(lambda row: row.message, ""),
             lambda value: text.fit(value, MESSAGE_WIDTH),
         ),
-        Field("changes", "CHANGES", lambda row: changes[row.number]),
-        Field("restores", "", lambda row: row.restores or None),
-        Field("failure", "", lambda row: row.failure),
+        Field("changes", "CHANGES", lambda entry: entry.changes),
+        Field("restores", "", read(lambda row: row.restores or None, None)),
+        Field("failure", "", read(lambda row: row.failure, "")),
     )
-    show(revisions, fields, options, key="revision")
-    for row in revisions if options.format == "table" and not options.quiet else ():
-        if row.failure:
-            output.note(text.printable(f"revision {row.number}: {row.failure}"))
+    show(entries, fields, options, key="revision")
+    for entry in entries if options.format == "table" and not options.quiet else ():
+        if entry.revision is not None and entry.revision.failure:
+            output.note(text.printable(f"revision {entry.number}: {entry.revision.failure}"))
 
 
 def diff(options: StackDiffOptions) -> None:
@@ -81,14 +91,18 @@ def diff(options: StackDiffOptions) -> None:
 
     async def diff_revisions(cluster: Cluster) -> None:
         revisions = await cluster.stacks.history(options.ref)
-        new = _get_revision(options.ref, revisions, options.new)
+        new = await _get_revision(cluster, options.ref, revisions, options.new)
         if options.live:
             views = await cluster.services.list(stack=options.ref)
             live = [view.service.spec for view in views]
             _show_changes(options, (new.number, "live services"), new.spec.services, live)
             return
-        old = _get_revision(
-            options.ref, revisions, new.predecessor if options.old is None else options.old
+        if options.old is None and not new.predecessor:
+            raise Failure(
+                f"stack {options.ref} has no revision before {new.number} to compare with"
+            )
+        old = await _get_revision(
+            cluster, options.ref, revisions, new.predecessor if options.old is None else options.old
         )
         numbers = (old.number, new.number)
         _show_changes(options, numbers, old.spec.services, new.spec.services)
@@ -133,7 +147,7 @@ def _show_changes(
 async def show_file(cluster: Cluster, options: StackShowOptions) -> None:
     """Print a revision as a stack file."""
     revisions = await cluster.stacks.history(options.ref)
-    spec = _get_revision(options.ref, revisions, options.revision).spec
+    spec = (await _get_revision(cluster, options.ref, revisions, options.revision)).spec
     output.write(stackfile.stack_values(spec), shape=options.format)
 
 
@@ -161,12 +175,12 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
     print_urls(await report_and_wait(cluster, response, options))
 
 
-def _get_revision(
-    ref: str, revisions: Sequence[StackRevision], number: int | None
+async def _get_revision(
+    cluster: Cluster, ref: str, revisions: Sequence[StackRevision], number: int | None
 ) -> StackRevision:
     """Return the given revision, or the latest if `number` is None. Raises Failure."""
     for row in revisions:
         if number in (None, row.number):
             return row
-    numbers = ", ".join(str(row.number) for row in revisions) or "none"
-    raise Failure(f"stack {ref} has no revision {number}; available revisions: {numbers}")
+    services = await cluster.stacks.service_history(ref)
+    raise Failure(missing_revision(ref, number or 0, revisions, services))

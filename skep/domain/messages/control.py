@@ -287,9 +287,10 @@ class RollbackServiceRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the retained revisions of a service."""
+    """Requests the retained revisions of a service, or of all services of `stack`."""
 
-    service: str
+    service: str = ""
+    stack: str = ""
     allow_stale: bool = False
     paginate: bool = False
     """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""

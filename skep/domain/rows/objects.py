@@ -48,7 +48,7 @@ from skep.domain.rows.problems import Cause, TaskReason
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
 from skep.domain.rows.stop_checks import StopCheckRequest, StopCheckResult
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import RevisionOutcome, UpdateState, UpdateStatus
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import (
@@ -382,6 +382,10 @@ class Revision(Object, frozen=True, kw_only=True):
     spec: ServiceSpec
     predecessor: int = 0
     """The number of the revision that this one replaced, or 0 if it created the service."""
+    predecessor_outcome: RevisionOutcome | None = None
+    """How the predecessor ended. Absent if this revision continues its rollout."""
+    outcome: RevisionOutcome | None = None
+    """Derived when the history is read, and absent from stored rows."""
     task_revision: int = 0
     """The service's `task_revision` at that time."""
     note: str = ""

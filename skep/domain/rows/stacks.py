@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import enum
-
 from skep.domain.base import NodeId, StackId, Struct
 from skep.domain.principal import Principal
 from skep.domain.rows.objects import Object
-from skep.domain.rows.updates import PartialRollback, StackUpdate
+from skep.domain.rows.updates import PartialRollback, RevisionOutcome, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import StackSpec
 from skep.domain.tasktext import Text
@@ -109,19 +107,6 @@ class Stack(Object, frozen=True, kw_only=True):
         return ""
 
 
-class RevisionOutcome(enum.Enum):
-    """What became of a stack revision."""
-
-    CURRENT = "current"
-    """It is the latest revision, and has not failed."""
-    SUPERSEDED = "superseded"
-    """A later deploy replaced it."""
-    FAILED = "failed"
-    """It failed during or after its rollout, and no rollback replaced it."""
-    ROLLED_BACK = "rolled_back"
-    """A manual or automatic rollback replaced it."""
-
-
 class ServicePrincipal(Struct, frozen=True, kw_only=True):
     """The author of a service in a stack revision."""
 
@@ -169,7 +154,13 @@ class StackRevision(Object, frozen=True, kw_only=True):
     abandoned_at_ns: int | None = None
     """When the revision failed or was rolled back. Only failures are stored; see `outcome`."""
     outcome: RevisionOutcome | None = None
-    """Derived by `skep.domain.stackhistory.with_outcomes`, and absent from stored rows."""
+    """Derived when the history is read, and absent from stored rows."""
+    removed: tuple[str, ...] = ()
+    """The services that it removes. Without pruning, a service that leaves the spec stays."""
+    is_unfinished: bool = False
+    """Whether the stack's next revision came before its rollout had completed."""
+    skipped: tuple[str, ...] = ()
+    """The services that its rollout has not changed or removed, although it was meant to."""
     is_from_docker_api: bool = False
     """Whether a Docker client deployed it, one service at a time."""
 

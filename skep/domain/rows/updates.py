@@ -46,6 +46,32 @@ class UpdateState(enum.Enum):
         return self in (UpdateState.UPDATING, UpdateState.PAUSED)
 
 
+class RevisionOutcome(enum.Enum):
+    """Where the release of a stack or service revision stands, or how it has ended."""
+
+    IN_PROGRESS = "in_progress"
+    AWAITING_PROMOTION = "awaiting_promotion"
+    """Its canary or blue-green release is ready, and waits for a user."""
+    PAUSED = "paused"
+    """Its rollout continues only after a user has acted."""
+    CURRENT = "current"
+    """It is the latest revision, and has been rolled out."""
+    SUPERSEDED = "superseded"
+    """It was rolled out, and a later revision followed."""
+    REPLACED = "replaced"
+    """A later revision took its place before it had been rolled out."""
+    NEVER_PROMOTED = "never_promoted"
+    """A later revision took the place of its undecided canary or blue-green release."""
+    ABORTED = "aborted"
+    """A user or the analysis returned the traffic of its canary to the stable revision."""
+    FAILED = "failed"
+    """It failed during or after its rollout, and no rollback replaced it."""
+    ROLLED_BACK = "rolled_back"
+    """A manual or automatic rollback replaced it."""
+    PARTIALLY_ROLLED_BACK = "partially_rolled_back"
+    """An automatic rollback replaced it, except for services that had to keep their version."""
+
+
 class UpdateStatus(Struct, frozen=True, kw_only=True):
     """The status of a service's latest update, whether in progress or finished."""
 

@@ -39,7 +39,7 @@ export function service(main, live, ref) {
     usage.element,
     el("section", { id: "tasks" }, el("h2", {}, "Tasks"), table(TASK_HEADS, tasks), older),
     logContainer,
-    el("section", { id: "revisions" }, el("h2", {}, "Revisions"), table(["Revision", "Created", "Image", "Changes", ""], revisions)),
+    el("section", { id: "revisions" }, el("h2", {}, "Revisions"), table(["Revision", "Created", "Image", "Outcome", "Changes", ""], revisions)),
     el("section", { id: "settings" }, el("h2", {}, "Settings (stack file format)"), settings),
   );
   let logs;
@@ -193,6 +193,7 @@ function revisionRow(ref, revision) {
     el("th", { scope: "row" }, String(revision.number), revision.is_present ? el("span", { class: "tag" }, "current") : null),
     el("td", {}, `${age(revision.created)} ago`),
     el("td", {}, revision.image),
+    el("td", {}, revision.outcome ?? ""),
     el("td", {}, revision.what),
     el("td", {}, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
   );

@@ -7,6 +7,7 @@ import pytest
 from skep.domain.crashes import CrashFinder
 from skep.manager.operations.recovery.core import status
 from skep.manager.orchestration.orchestrator.core import downgrades
+from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.stacks.core import (
     dependencies,
@@ -57,7 +58,15 @@ def _releasing_all(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(status, "find_waiting_services", lambda *_: set())
 
 
+def _counting_separately(patch: pytest.MonkeyPatch) -> None:
+    """Number the revisions of each service consecutively."""
+    patch.setattr(revisions, "next_service_number", lambda _, __, current, ___: current + 1)
+
+
 STACKS = {
+    "a stack and its services share one sequence of numbers": Ablation(
+        _counting_separately, "stacks", range(4), ("of an earlier stack revision",)
+    ),
     "a restored service waits for the data of its dependencies": Ablation(
         _releasing_all, "recovery", range(1), ("data was missing",)
     ),

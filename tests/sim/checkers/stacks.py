@@ -1,13 +1,13 @@
-"""Checks that the services of stacks are released in order."""
+"""Checks that the services of stacks are released in order, and numbered like their stack."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.problems import Phase
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.storage import has_writable_storage
@@ -28,6 +28,8 @@ class StackChecker:
             row, old = change.row, change.old
             if isinstance(row, Stack) and isinstance(old, Stack):
                 self._check_completion(old, row, tables)
+            if isinstance(row, Revision) and old is None:
+                self._check_number(row, tables)
             if not isinstance(row, Service) or row.stack_id is None or row.is_removing:
                 continue
             before = old.task_revision if isinstance(old, Service) else 0
@@ -62,6 +64,19 @@ class StackChecker:
         if before is UpdateState.UPDATING and after is UpdateState.COMPLETED:
             for name in _list_monitored(new, tables, new.updated_at_ns):
                 self.fail(f"the update of {new.name} completes while {name} is monitored")
+
+    def _check_number(self, row: Revision, tables: Tables) -> None:
+        """Check that a new revision of a service does not reuse the number of an earlier deploy."""
+        service = tables.get(Service, row.service_id)
+        if service is None or service.stack_id is None:
+            return
+        deploy = tables.get(StackRevision, stack_revision_id(service.stack_id, row.number))
+        # One command may contain a change and the next deploy.
+        later = (new for new in tables.all(StackRevision) if new.stack_id == service.stack_id)
+        if deploy and any(
+            new.number > row.number and new.created_at_ns < row.created_at_ns for new in later
+        ):
+            self.fail(f"{service.name} reuses number {row.number} of an earlier stack revision")
 
     def _check_gate(self, gate: Dependency, tables: Tables) -> None:
         on = tables.named(Service, gate.on)

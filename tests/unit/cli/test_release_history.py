@@ -15,8 +15,8 @@ from tests.unit.manager.states import make_service, make_stack, make_stack_revis
 def test_history_shows_messages_and_outcomes(shell: Shell) -> None:
     for word in ("tick", "tock"):
         file = shell.file("x-release-watch: 30m\n" + STACK.replace("tick", word))
-        assert shell.skep(f"stack deploy -d -m {word} -c {file} shop") == 0, shell.err
-    assert shell.skep("stack rollback -d -m broken shop") == 0, shell.err
+        assert shell.skep(f"stack deploy -m {word} -c {file} shop") == 0, shell.err
+    assert shell.skep("stack rollback -m broken shop") == 0, shell.err
     assert [(row["outcome"], row["message"]) for row in shell.rows("stack history shop")] == [
         ("current", "broken"),
         ("rolled back", "tock"),

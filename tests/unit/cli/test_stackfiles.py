@@ -397,7 +397,12 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert shell.skep("stack rollback shop -d") == 0, shell.err
     assert "rolling back shop as revision 4" in shell.err
     assert "removing shop_extra" in shell.err
-    assert shell.rows("stack history shop")[0]["revision"] == 4
+    assert [row["revision"] for row in shell.rows("stack history shop")] == [4, 3, 2, 1]
+    for command in ("rollback shop --to 3", "show shop --revision 3", "diff shop 2 3"):
+        assert shell.skep(f"stack {command}") == 1
+        assert "changed only shop_web, outside a deploy; see: skep service history" in shell.err
+    assert shell.skep("service diff shop_web 2 3") == 0
+    assert "hand" in shell.out
     assert shell.skep("stack rollback shop --to 9") == 1
     assert "revision 9 of stack 'shop' not found; available revisions: 4, 2, 1" in shell.err
 

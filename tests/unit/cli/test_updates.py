@@ -370,11 +370,11 @@ def test_service_history_lists_revisions(release: Release) -> None:
     shell.skep("service scale web=2 -d")
     assert shell.skep("service history web") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
-    assert lines[0] == ["REVISION", "CREATED", "IMAGE", "TASKS", "CHANGES"]
+    assert lines[0] == ["REVISION", "CREATED", "IMAGE", "TASKS", "OUTCOME", "CHANGES"]
     assert [line[0] for line in lines[1:]] == ["2 *", "1"]
     assert [line[2:] for line in lines[1:]] == [
-        ["v2", "2", "image, environment"],
-        ["v1", "0", "created"],
+        ["v2", "2", "current", "image, environment"],
+        ["v1", "0", "superseded", "created"],
     ]
     shell.skep("service rollback web --to 1 -d")
     rows = shell.rows("service history web")

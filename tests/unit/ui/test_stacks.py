@@ -190,7 +190,7 @@ configs: {note: {content: a}}
             (revision.number, revision.what, revision.can_return) for revision in page.revisions
         ] == [
             (2, "shop_web: command; shop_api added; shop_db removed", False),
-            (1, "", True),
+            (1, "created with 2 services", True),
         ]
         result: Any = await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
         assert result["command"] == "skep stack rollback shop --to 1"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.transaction import Transaction
@@ -14,6 +14,7 @@ from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.services import canary
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.stack_revisions import resolve_number
 
 
 def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:
@@ -64,8 +65,12 @@ def _find_release(tx: Transaction, ref: str, revision: int | None) -> tuple[Serv
         raise failed_precondition(
             f"service {service.name!r} has no canary or blue-green release in progress" + detail
         )
-    if revision is not None and revision != service.revision:
-        raise failed_precondition(
-            f"service {service.name!r} is releasing revision {service.revision}, not {revision}"
-        )
+    if revision is not None:
+        # A change that replaces no tasks, such as a new share, continues the same release.
+        row = tx.get(Revision, revision_id(service.id, resolve_number(tx, service, revision)))
+        if row is None or row.task_revision != service.canary.revision:
+            raise failed_precondition(
+                f"service {service.name!r} is releasing revision {service.canary.revision}, not "
+                f"{revision}"
+            )
     return service, service.canary

@@ -61,6 +61,7 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.other_writers import check_other_writers
+from skep.manager.workloads.resources.core.stack_revisions import resolve_number
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
 from skep.manager.workloads.stacks.core import adoption
@@ -332,7 +333,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     check_version(service, request.version)
     if service.is_removing:
         raise failed_precondition(f"service {service.name!r} is being removed")
-    number = request.revision
+    number = None if request.revision is None else resolve_number(tx, service, request.revision)
     is_to_stable = service.update is not None and number in (None, service.update.base_revision)
     if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
         # Otherwise, a stack update would go on to release the services that depend on this one.
@@ -355,7 +356,8 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         )
     if is_same_release(row.spec, service.spec):
         raise failed_precondition(
-            f"revision {number} of service {service.name!r} is identical to the current spec"
+            f"revision {request.revision or number} of service {service.name!r} is identical to "
+            "the current spec"
         )
     check_network_refs(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})

@@ -56,6 +56,7 @@ from skep.manager.workloads.resources.core.other_writers import check_other_writ
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     check_git_commit,
+    list_pending,
     revisions_of,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
@@ -131,7 +132,9 @@ def deploy_stack(
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     handovers = _plan_handovers(tx, old, request, removed)
     is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
-    stack = _write_stack(tx, old, request, new_id, written=written.values(), is_checked=is_checked)
+    stack = _write_stack(
+        tx, old, request, new_id, written=written.values(), removed=removed, is_checked=is_checked
+    )
     is_changed = stack is not old
     if old is not None and request.rollback:
         _mark_abandoned_images(tx, old, request.spec)
@@ -435,8 +438,7 @@ def _has_diverged(
 
     Services that the stack's update has not reached yet do not count.
     """
-    changes = () if stack.update is None else stack.update.services
-    waiting = {change.name for change in changes if change.is_waiting}
+    waiting = set(list_pending(tx, stack))
     services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
     return any(
         not (is_same_release(row.spec, spec) if row else is_rollback and spec.mode.is_job)
@@ -451,6 +453,7 @@ def _write_stack(  # noqa: PLR0913 - independent inputs
     new_id: NewId,
     *,
     written: Iterable[ServiceSpec],
+    removed: tuple[str, ...],
     is_checked: bool,
 ) -> Stack:
     if old is None:
@@ -459,7 +462,10 @@ def _write_stack(  # noqa: PLR0913 - independent inputs
         add_revision(tx, stack, is_checked=is_checked, request=request)
         return stack
     is_same = _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
-    if is_same and not _has_diverged(tx, old, written, is_rollback=request.rollback):
+    is_pruning = not set(removed) <= set(list_pending(tx, old))
+    if is_same and not (
+        is_pruning or _has_diverged(tx, old, written, is_rollback=request.rollback)
+    ):
         return old
     history = revisions_of(tx, old)
     old = docker_stacks.with_completion(tx, old)
@@ -467,5 +473,7 @@ def _write_stack(  # noqa: PLR0913 - independent inputs
     tx.update(stack)
     restored = next((row for row in history if row.number == request.rollback_to), None)
     note = "" if restored is None else f"rollback to {restored.number}"
-    add_revision(tx, stack, note, is_checked=is_checked, restored=restored, request=request)
+    add_revision(
+        tx, stack, note, is_checked=is_checked, restored=restored, request=request, removed=removed
+    )
     return stack

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.revisions import resolve_revision
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import ServicePrincipal, Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import PartialRollback
+from skep.domain.rows.updates import PartialRollback, UpdateState
 from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
@@ -34,6 +35,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     is_from_docker_api: bool = False,
     restored: StackRevision | None = None,
     request: DeployStackRequest | None = None,
+    removed: tuple[str, ...] | None = None,
 ) -> None:
     """Store a stack's current spec as a revision, and prune old revisions.
 
@@ -49,14 +51,23 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         is_from_docker_api: Whether a Docker client deployed the spec.
         restored: For a rollback, the revision that it restores.
         request: The deploy, which provides the message and the Git commit.
+        removed: The services that are removed. Defaults to those that have left the spec.
     """
+    previous = next(iter(revisions_of(tx, stack)), None)
+    if previous is not None:
+        _record_unfinished(tx, stack, previous)
+    if removed is None:
+        names = {spec.name for spec in stack.spec.services}
+        specs = () if previous is None else previous.spec.services
+        removed = tuple(s.name for s in specs if s.name not in names and tx.named(Service, s.name))
     source = restored or request
     tx.create(
         StackRevision(
             id=stack_revision_id(stack.id, stack.revision),
             stack_id=stack.id,
             number=stack.revision,
-            predecessor=max((row.number for row in revisions_of(tx, stack)), default=0),
+            predecessor=0 if previous is None else previous.number,
+            removed=removed,
             spec=stack.spec,
             note=note,
             partial=partial,
@@ -74,6 +85,28 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:
         if row.number != stack.complete_revision:
             tx.remove(StackRevision, row.id)
+
+
+def list_pending(view: View, stack: Stack) -> tuple[str, ...]:
+    """Return the services that the rollout of a stack's current revision has yet to reach."""
+    update = stack.update
+    if update is None or update.is_restart:
+        return ()
+    rows = (view.named(Service, name) for name in update.removed)
+    remaining = (
+        row.name for row in rows if row and row.stack_id == stack.id and not row.is_removing
+    )
+    return (*(change.name for change in update.services if change.is_waiting), *remaining)
+
+
+def _record_unfinished(tx: Transaction, stack: Stack, previous: StackRevision) -> None:
+    """Record how far the rollout of the replaced revision got, unless it has completed."""
+    old = tx.base.get(Stack, stack.id) or stack
+    state = None if old.update is None else old.update.state
+    # A partial rollback counts as complete from its start.
+    is_rolling_back = state in (UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)
+    if is_rolling_back or previous.number not in (old.complete_revision, stack.complete_revision):
+        tx.update(replace(previous, is_unfinished=True, skipped=list_pending(tx.base, old)))
 
 
 def record_failure(tx: Transaction, stack: Stack, failure: Text, *, is_fatal: bool = True) -> None:
@@ -114,3 +147,11 @@ def revisions_of(view: View, stack: Stack) -> list[StackRevision]:
     """Return the stored revisions of a stack, newest first."""
     rows = (row for row in view.all(StackRevision) if row.stack_id == stack.id)
     return sorted(rows, key=lambda row: row.number, reverse=True)
+
+
+def resolve_number(view: View, service: Service, number: int) -> int:
+    """Return the revision of a service that a user's number stands for; see `resolve_revision`."""
+    stack = view.get(Stack, service.stack_id or "")
+    deploys = () if stack is None else revisions_of(view, stack)
+    row = resolve_revision(view.revisions_of(service.id), deploys, number)
+    return number if row is None else row.number

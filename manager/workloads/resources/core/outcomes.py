@@ -1,0 +1,125 @@
+"""Determines how each release in the history of a stack or a service has ended, or where it stands.
+
+A stack revision can outlive its deploy: its canary stays undecided while later deploys change other
+services. Its outcome therefore also depends on the service revisions that have its number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from skep.domain.base import replace
+from skep.domain.rows.canary import CanaryPhase
+from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.updates import RevisionOutcome, UpdateState
+from skep.domain.stackhistory import with_outcomes
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.stack_revisions import list_pending
+
+_OPEN = (RevisionOutcome.PAUSED, RevisionOutcome.AWAITING_PROMOTION, RevisionOutcome.IN_PROGRESS)
+# The outcomes of a service that also apply to an unfinished stack revision, by precedence.
+_DECISIVE = (
+    RevisionOutcome.ABORTED,
+    RevisionOutcome.NEVER_PROMOTED,
+    RevisionOutcome.ROLLED_BACK,
+    RevisionOutcome.FAILED,
+    *_OPEN,
+)
+
+
+def list_service_history(view: View, service: Service) -> list[Revision]:
+    """Return a service's retained revisions with their outcomes, latest first."""
+    history: list[Revision] = []
+    for row in sorted(view.revisions_of(service.id), key=lambda row: -row.number):
+        outcome: RevisionOutcome | None
+        if not history:
+            outcome = _evaluate_service(service)
+        elif (successor := history[-1]).predecessor != row.number:
+            outcome = None  # The revision that replaced it is no longer retained.
+        else:
+            outcome = successor.predecessor_outcome or successor.outcome
+            outcome = RevisionOutcome.SUPERSEDED if outcome is RevisionOutcome.CURRENT else outcome
+        history.append(replace(row, outcome=outcome))
+    return history
+
+
+def list_stack_service_history(view: View, stack: Stack) -> list[Revision]:
+    """Return `list_service_history` for all services of a stack, latest first."""
+    services = (service for service in view.all(Service) if service.stack_id == stack.id)
+    rows = (row for service in services for row in list_service_history(view, service))
+    return sorted(rows, key=lambda row: (-row.number, row.spec.name))
+
+
+def list_stack_history(
+    view: View, stack: Stack, revisions: Sequence[StackRevision]
+) -> tuple[StackRevision, ...]:
+    """Return a stack's `revisions`, latest first, with their outcomes."""
+    services = list_stack_service_history(view, stack)
+    history: list[StackRevision] = []
+    for row in with_outcomes(revisions):
+        if not history:
+            row = replace(row, skipped=list_pending(view, stack))
+        history.append(replace(row, outcome=_refine(stack, row, history, services)))
+    return tuple(history)
+
+
+def _evaluate_service(service: Service) -> RevisionOutcome:
+    update, canary = service.update, service.canary
+    if update is None:
+        return RevisionOutcome.CURRENT
+    if canary is not None and canary.is_held and service.spec.canary.is_automatic:
+        return RevisionOutcome.PAUSED
+    if service.is_awaiting_promotion:
+        return RevisionOutcome.AWAITING_PROMOTION
+    if update.state is UpdateState.PAUSED:
+        is_aborted = update.canary is not None and update.canary.phase is CanaryPhase.ABORTED
+        return RevisionOutcome.ABORTED if is_aborted else RevisionOutcome.PAUSED
+    return _evaluate_state(update.state)
+
+
+def _evaluate_state(state: UpdateState) -> RevisionOutcome:
+    if state.is_paused:
+        return RevisionOutcome.PAUSED
+    return RevisionOutcome.IN_PROGRESS if state.is_active else RevisionOutcome.CURRENT
+
+
+def _refine(
+    stack: Stack, row: StackRevision, later: Sequence[StackRevision], services: Sequence[Revision]
+) -> RevisionOutcome | None:
+    """Return the outcome of a stack revision. `later` has the later revisions, latest first."""
+    outcomes = {own.outcome for own in services if own.number == row.number}
+    if row.outcome is RevisionOutcome.ROLLED_BACK and later[-1].partial is not None:
+        return RevisionOutcome.PARTIALLY_ROLLED_BACK
+    if row.outcome in (RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED):
+        return RevisionOutcome.ABORTED if RevisionOutcome.ABORTED in outcomes else row.outcome
+    decisive = next((outcome for outcome in _DECISIVE if outcome in outcomes), None)
+    if not later:
+        return _evaluate_latest(stack, decisive)
+    if not row.is_unfinished:
+        return row.outcome
+    if decisive is not None:
+        return decisive
+    # A later deploy has completed the rollout if it kept all of this revision's changes.
+    completed = min((new.number for new in later if not new.is_unfinished), default=stack.revision)
+    is_kept = not any(new.predecessor == row.number and new.number <= completed for new in services)
+    if row.skipped or not is_kept or not outcomes:
+        return RevisionOutcome.REPLACED
+    is_open = completed == stack.revision and later[0].outcome is not RevisionOutcome.CURRENT
+    return RevisionOutcome.IN_PROGRESS if is_open else RevisionOutcome.SUPERSEDED
+
+
+def _evaluate_latest(stack: Stack, decisive: RevisionOutcome | None) -> RevisionOutcome:
+    """Return the outcome of a stack's latest revision, unless that has failed."""
+    update = stack.update
+    if update is None:
+        # A Docker client has deployed it, so each service is updated independently.
+        return decisive or RevisionOutcome.CURRENT
+    if stack.complete_revision == stack.revision and not update.state.is_rollback:
+        return RevisionOutcome.CURRENT
+    if update.state is UpdateState.UPDATING and decisive in _OPEN[:2]:
+        assert decisive is not None
+        return decisive
+    if update.awaiting_promotion:
+        return RevisionOutcome.AWAITING_PROMOTION
+    return _evaluate_state(update.state)
