@@ -327,8 +327,8 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         raise BadRequest(no_rollback_target(stack.name, history))
     spec = specs.get(revision)
     if spec is None:
-        services = await cluster.stacks.service_history(stack.id)
-        raise BadRequest(missing_revision(stack.name, revision, history, services))
+        changes = await cluster.stacks.service_history(stack.id)
+        raise BadRequest(missing_revision(stack.name, revision, history, changes))
     plan = await cluster.stacks.plan(
         spec, prune=True, resolve_image=ResolveImage.NEVER, rollback=True
     )
