@@ -1,7 +1,8 @@
 """Measure how often automatic canaries get the right verdict, and how much harm bad ones do.
 
 The simulated releases drive the production judge with its default settings; see
-`tests.support.canary_model`. The real releases run on a local cluster, and require Traefik.
+`tests.support.canary_model` and `tests.support.queue_model`. The real releases run on a local
+cluster. They require Traefik, and download gunicorn.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
+from bench.canary_queues import CELLS, measure_cell, measure_gunicorn
 from bench.report import Effort, Row, at_most, run
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.history import STEP_S, HistoryScope
@@ -35,6 +37,7 @@ GOOD = {
     "failing client": Workload(0, has_failing_client=True),
 }
 REAL_PER_S = 50.0
+PARTS = ("simulated", "queues", "real", "gunicorn")
 
 
 def simulate(workload: Workload, count: int, *, latency: bool = True) -> list[Outcome]:
@@ -140,18 +143,27 @@ def measure_real(site: Site, effort: Effort) -> Iterator[Row]:
 def main() -> None:
     """Run the benchmark and print its results."""
     options = argparse.ArgumentParser(add_help=False)
-    options.add_argument("--only", choices=("simulated", "real"), help="default: both")
+    options.add_argument("--only", choices=PARTS, help="default: all")
     only = options.parse_known_args()[0].only
+    parts = (only,) if only else PARTS
 
     def rows(effort: Effort) -> Iterator[Row]:
-        count = effort.select(200, 30, 1)
-        for rate in () if only == "real" else HARM_LIMITS:
+        rates, count = tuple(HARM_LIMITS), effort.select(200, 30, 1)
+        for rate in effort.select(rates, rates, rates[1:2]) if "simulated" in parts else ():
             yield from measure_good(rate, count)
             yield from measure_bad(rate, count)
-        if only != "simulated":
+        for load, workers in effort.select(CELLS, CELLS, CELLS[:1]) if "queues" in parts else ():
+            yield from measure_cell(load, workers, effort.select(100, 20, 1))
+        # Releases with the default steps take minutes.
+        releases = effort.select(20, 4, 0) if "gunicorn" in parts else 0
+        if releases or "real" in parts:
             with tempfile.TemporaryDirectory() as home, routed_cluster("relay", Path(home)) as site:
-                yield from measure_real(site, effort)
-                yield measure_freshness(site, effort.select(5, 2, 1))
+                if "real" in parts:
+                    yield from measure_real(site, effort)
+                    yield measure_freshness(site, effort.select(5, 2, 1))
+                if releases:
+                    with tempfile.TemporaryDirectory() as packages:
+                        yield from measure_gunicorn(site, Path(packages), releases)
 
     run("canary", "measure the verdicts on automatic canary releases", rows, options)
 

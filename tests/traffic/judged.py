@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from random import Random
 from typing import Any, NamedTuple
 
 from skep.domain.rows.canary import CanaryStatus
@@ -96,14 +97,20 @@ class Shop:
 
 
 @contextlib.contextmanager
-def steady_load(send: Callable[[], Result], per_s: float) -> Iterator[list[Result]]:
-    """Call `send` at a fixed rate, however long each call takes, and yield the growing results."""
+def steady_load(
+    send: Callable[[], Result], per_s: float, rng: Random | None = None
+) -> Iterator[list[Result]]:
+    """Call `send` at a fixed rate, however long each call takes, and yield the growing results.
+
+    With `rng`, the calls are a Poisson process instead of evenly spaced.
+    """
     results: list[Result] = []
     stop = threading.Event()
 
     def pace() -> None:
-        threads, started_at = list[threading.Thread](), time.monotonic()
-        while not stop.wait(started_at + len(threads) / per_s - time.monotonic()):
+        threads, due_at = list[threading.Thread](), time.monotonic()
+        while not stop.wait(due_at - time.monotonic()):
+            due_at += 1 / per_s if rng is None else rng.expovariate(per_s)
             threads.append(threading.Thread(target=lambda: results.append(send())))
             threads[-1].start()
         for thread in threads:
