@@ -147,6 +147,14 @@ def test_only_complete_requests_can_be_errors_of_a_revision(field: str, cases: s
         assert any(counts.latencies) == has_latency
 
 
+def test_slow_failures_are_counted_separately() -> None:
+    totals = RequestTotals(0)
+    totals.buckets = {"s": Bucket(ID, 2, 4)}
+    cases = ((1, 3.0, "200"), (2, 0.9, "502"), (4, 1.1, "504"), (8, 30.0, "499"))
+    add(totals, *(series(n, s, router="", code=code, progress="sent-") for n, s, code in cases))
+    assert totals.report_live([ID]).services[0].buckets[0].slow_failures == 12
+
+
 def test_recent_results_of_routes_fade() -> None:
     totals = RequestTotals(0)
     page = f"process_start_time_seconds 1\n{series(100)}{series(30, code='502')}"

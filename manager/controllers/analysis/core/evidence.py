@@ -47,9 +47,13 @@ WINDOW_REQUESTS = 100
 # The minimum time to confirm a regression at a share of 10%. Errors may come from a backlog if as
 # many requests are slow.
 ERRORS_S, LATENCY_S, BACKLOG_ERRORS_S = 11.0, 25.0, 30.0
+# Below this rate, a backlog has few requests, so the scores grow faster and do not recover.
+_MIN_QUEUEING_PER_S = 1.5
 # In an interval without bad requests, each request of the canary lowers a score by this much, so
 # that separate backlogs do not add up. The limits keep intermittent failures from being forgiven.
 _RECOVERY, _MAX_RAW_RECOVERY, _MAX_RECOVERY_FRACTION = 0.01, 0.4, 0.25
+# One backlog of the stable revision must not erase the evidence of a regression.
+_MAX_DECLINE_FACTOR, _MAX_RAW_DECLINE = 2.0, LIMIT / 4
 # For each criterion and ratio, there is a confirmed score and then a raw score.
 _SCORES_PER_CRITERION = 2 * len(UNACCEPTABLE_RATIOS)
 _NO_SCORES = (0.0,) * (len(CRITERIA) * _SCORES_PER_CRITERION)
@@ -177,16 +181,18 @@ def _update(
     doublings = _count_load_doublings(known, exposure.task_ratio)
     # The larger its share, the more often the canary has several backlogs in a row by chance.
     patience = 0.75 + 2.5 * min(max(known[0] / sum(known), 0.1), 0.5)
-    growth = LIMIT * exposure.span_ns / SECOND_NS / patience
+    span_s = exposure.span_ns / SECOND_NS
+    sparsity = max(_MIN_QUEUEING_PER_S * span_s / max(canary.known + stable.known, 1), 1.0)
+    growth, recovery = LIMIT * span_s * sparsity / patience, _RECOVERY if sparsity == 1 else 0.0
     scores = list(entry.scores or _NO_SCORES)
     if canary.errors and canary.slow_failures + canary.slower[_SLOW_BOUND + 1] >= canary.errors:
-        test = _Test(_weigh(known[0] * 2**doublings, known[1]), growth / BACKLOG_ERRORS_S)
+        test = _Test(_weigh(known[0] * 2**doublings, known[1]), growth / BACKLOG_ERRORS_S, recovery)
     else:
-        test = _Test(_weigh(*known), growth / ERRORS_S)
+        test = _Test(_weigh(*known), growth / ERRORS_S, recovery)
     test.add(scores, 0, canary.known, canary.errors, stable.errors)
     # A stable revision that fails every request has no latency to compare with.
     if judge_latency and (stable.slower[0] or not stable.known):
-        test = _Test(_weigh(*timed), growth / LATENCY_S)
+        test = _Test(_weigh(*timed), growth / LATENCY_S, recovery)
         for column, bound in enumerate(CRITERIA):
             if bound is not None:
                 # Each lower bound for the stable revision about doubles the tolerated latency.
@@ -231,10 +237,11 @@ class _Test(NamedTuple):
 
     weights: Sequence[tuple[float, float]]
     max_growth: float
+    recovery: float
 
     def add(self, scores: list[float], column: int, total: int, bad: int, stable_bad: int) -> None:
         """Update `scores`, given that `bad` of the canary's `total` requests were bad."""
-        index, recovery = column * _SCORES_PER_CRITERION, 0.0 if bad else _RECOVERY * total
+        index, recovery = column * _SCORES_PER_CRITERION, 0.0 if bad else self.recovery * total
         for canary_weight, stable_weight in self.weights:
             confirmed, raw = scores[index], scores[index + 1]
             if bad or stable_bad or confirmed > 0 or raw:
@@ -243,8 +250,9 @@ class _Test(NamedTuple):
                     recovery, _MAX_RECOVERY_FRACTION * self.max_growth, max(confirmed, 0.0)
                 )
                 # A negative score is a credit: the stable revision has had such backlogs too.
-                scores[index] = max(confirmed + min(change, self.max_growth), -LIMIT)
-                raw += change - min(recovery, _MAX_RAW_RECOVERY)
+                limited = min(max(change, -_MAX_DECLINE_FACTOR * self.max_growth), self.max_growth)
+                scores[index] = max(confirmed + limited, -LIMIT)
+                raw += max(change, -_MAX_RAW_DECLINE) - min(recovery, _MAX_RAW_RECOVERY)
                 scores[index + 1] = min(max(raw, 0.0), LIMIT)
             index += 2
 

@@ -79,6 +79,11 @@ def test_a_backlog_of_the_stable_revision_excuses_a_longer_one() -> None:
     assert judge(canary, during(0, 3, FAILING)).startswith("180 promote")
 
 
+def test_backlogs_of_the_stable_revision_do_not_hide_a_regression() -> None:
+    verdict = judge(lambda _: (0.02, 3), lambda at_s: FAILING if at_s % 15 < 3 else FAST)
+    assert "roll back" in verdict
+
+
 def test_an_unconfirmed_regression_delays_the_promotion() -> None:
     policy = replace(only_step(10, 3), min_requests=1)
     assert judge(lambda _: FAILING, policy=policy).startswith("12 roll back")
