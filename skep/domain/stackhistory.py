@@ -70,7 +70,10 @@ def _origin(rows: Mapping[int, StackRevision], number: int) -> int:
 
 def _goes_back(rows: Mapping[int, StackRevision], row: StackRevision) -> bool:
     """Return whether a revision is a rollback, other than one that undoes an earlier rollback."""
-    return bool(row.restores) and _origin(rows, row.number) <= _origin(rows, row.predecessor)
+    # Restoring the current revision only undoes changes that were made outside a deploy.
+    return row.restores not in (0, row.predecessor) and _origin(rows, row.number) <= _origin(
+        rows, row.predecessor
+    )
 
 
 def _is_same_release(first: StackSpec, second: StackSpec) -> bool:

@@ -60,14 +60,25 @@ def list_releases(
         for row in revisions
     ]
     releases += (
-        _build_service_release(rows, histories)
+        _build_service_release(rows, histories, is_followed=number < max(stack_rows, default=0))
         for number, rows in by_number.items()
         if is_service_number(revisions, number)
     )
     return sorted(releases, key=lambda release: -release.number)
 
 
-def summarize_change(old: ServiceSpec, new: ServiceSpec) -> str:
+def describe_revisions(revisions: Sequence[Revision]) -> dict[int, str]:
+    """Summarize the origin and the changes of each of a service's revisions."""
+    rows = {row.number: row for row in revisions}
+    summaries = {}
+    for row in revisions:
+        before = rows.get(row.predecessor)
+        changes = "" if before is None else _summarize_change(before.spec, row.spec)
+        summaries[row.number] = "; ".join(filter(None, (row.note, changes))) or "updated"
+    return summaries
+
+
+def _summarize_change(old: ServiceSpec, new: ServiceSpec) -> str:
     """Summarize the change from one revision of a service to the next, without replica counts."""
     changes = diff.release_changes(old, new)
     is_hidden = bool(diff.list_caveats((old, new)))
@@ -77,17 +88,20 @@ def summarize_change(old: ServiceSpec, new: ServiceSpec) -> str:
 
 
 def _build_service_release(
-    rows: Sequence[Revision], histories: Mapping[str, Mapping[int, Revision]]
+    rows: Sequence[Revision], histories: Mapping[str, Mapping[int, Revision]], *, is_followed: bool
 ) -> Release:
+    """Describe a change outside a deploy. If `is_followed`, the stack has been deployed since."""
     parts = []
     for row in rows:
         before = histories[row.spec.name].get(row.predecessor)
-        summary = "updated" if before is None else summarize_change(before.spec, row.spec)
+        summary = "updated" if before is None else _summarize_change(before.spec, row.spec)
         parts.append(f"{row.spec.name}: {summary}{f' ({row.note})' if row.note else ''}")
     settled = (RevisionOutcome.CURRENT, RevisionOutcome.SUPERSEDED, None)
     outcomes = [row.outcome for row in rows]
     # Several services share a number if they were restarted together.
     outcome = min(outcomes, key=lambda item: settled.index(item) if item in settled else -1)
+    if is_followed and outcome is RevisionOutcome.CURRENT:
+        outcome = RevisionOutcome.SUPERSEDED
     return Release(
         number=rows[0].number,
         created_at_ns=rows[0].created_at_ns,
@@ -138,7 +152,7 @@ def _describe_services(
                 yield f"{spec.name} added{suffix}"
                 continue
             is_changed, new = bool(own) or bool(old and not is_same_definition(old, spec)), spec
-        summary = [summarize_change(old, new) if old else "updated"] if is_changed else []
+        summary = [_summarize_change(old, new) if old else "updated"] if is_changed else []
         if summary or scaled:
             yield f"{spec.name}: {', '.join((*summary, *scaled))}{suffix}"
 

@@ -15,7 +15,7 @@ from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
 from skep.explain import diagnosis, releases
 from skep.explain import diff as differ
-from skep.explain.changelog import Release, list_releases
+from skep.explain.changelog import Release, describe_revisions, list_releases
 from skep.explain.conditions import describe_status
 from skep.explain.jobs import diagnose
 from skep.explain.series import has_other_protocols
@@ -154,25 +154,20 @@ def _build_revisions(
     revisions: Sequence[Revision], current: int, permissions: Permissions
 ) -> tuple[RevisionDetails, ...]:
     """Return the revisions with a summary of their changes, latest first."""
-    details = []
-    for index, revision in enumerate(revisions):
-        previous = revisions[index + 1] if index + 1 < len(revisions) else None
-        changes = (
-            differ.summary(differ.release_changes(previous.spec, revision.spec)) if previous else ""
+    summaries = describe_revisions(revisions)
+    return tuple(
+        RevisionDetails(
+            number=revision.number,
+            created=viewmodels.to_seconds(revision.created_at_ns),
+            image=revision.spec.task.run.image,
+            what=summaries[revision.number],
+            is_present=revision.number == current,
+            can_return=revision.number != current and revision.number in permissions.revisions,
+            can_compare=revision.predecessor in summaries,
+            outcome=releases.describe_outcome(revision.outcome),
         )
-        details.append(
-            RevisionDetails(
-                number=revision.number,
-                created=viewmodels.to_seconds(revision.created_at_ns),
-                image=revision.spec.task.run.image,
-                what=revision.note or changes or "updated",
-                is_present=revision.number == current,
-                can_return=revision.number != current and revision.number in permissions.revisions,
-                can_compare=previous is not None,
-                outcome=releases.describe_outcome(revision.outcome),
-            )
-        )
-    return tuple(details)
+        for revision in revisions
+    )
 
 
 async def diff(cluster: Cluster, params: Params) -> dict[str, object]:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.control import StackServicesRequest
+from skep.domain.messages.control import StackServicesRequest, UpdateServiceRequest
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import CallError
 from skep.explain.canary import describe_release
 from skep.explain.changelog import list_releases
 from skep.explain.releases import describe_outcome
 from skep.manager.api.control.core.lifecycle import restart_stack
+from skep.manager.api.control.core.services import update_service
 from skep.manager.workloads.resources.core import outcomes
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from tests.trace.support.stage import Stage
 from tests.trace.test_canary import MANUAL, abort, cluster, promote, wait, web
+from tests.trace.test_partial_rollback import CRASHING, db, workers
 from tests.trace.test_stack_order import after, service
 
 API = service("api", 1)
@@ -61,7 +66,7 @@ def test_changes_outside_a_deploy_take_the_next_number() -> None:
         "2 failed: db: entrypoint",
         "3 superseded: api: entrypoint",
         "4 rolled back: api: restarted; db: restarted",
-        "5 current: db: entrypoint, force (rollback to 1)",
+        "5 superseded: db: entrypoint, force (rollback to 1)",
         "6 in progress: api: entrypoint",
     ]
 
@@ -160,3 +165,54 @@ def test_service_rollback_accepts_a_stack_revision_that_did_not_change_it() -> N
     assert stage.roll_back("api", 2).spec == API
     with pytest.raises(CallError, match="'db' has no revision 4; available revisions: 1, 2"):
         stage.roll_back("db", 4)
+
+
+def test_restoring_the_current_revision_does_not_abandon_it() -> None:
+    specs = [stack(service("api", release)) for release in (1, 2)]
+    stage = deployed(*specs)
+    stage.update(service("api", 3))
+    wait(stage)
+    stage.deploy(specs[1], rollback=True, rollback_to=2)
+    wait(stage)
+    assert history(stage) == [
+        "2 superseded: api: entrypoint",
+        "3 rolled back: api: entrypoint",
+        "4 current: rollback to 2; api: entrypoint",
+    ]
+
+
+def test_rollback_that_keeps_a_database_is_partial() -> None:
+    stage = deployed(stack(db(1), service("web", 1)))
+    order = (after("web", "db", Condition.STARTED),)
+    stage.deploy(replace(stack(db(2), service("web", CRASHING)), dependencies=order))
+    for _ in range(40):
+        stage.settle()
+        stage.work(workers(stage))
+        stage.advance(2.0)
+    assert history(stage) == [
+        "2 partially rolled back: db: entrypoint; web: entrypoint",
+        "3 current: automatic rollback to 1; not rolled back to protect data: db; web: entrypoint",
+    ]
+
+
+def test_stack_continues_the_numbers_of_the_services_that_it_adopts() -> None:
+    stage, labels = cluster(), ((STACK_LABEL, "shop"),)
+    stage.create(replace(API, labels=labels))
+    for release in (2, 3):
+        stage.update(replace(service("api", release), labels=labels))
+        wait(stage)
+    assert (stage.deploy(stack(API)).revision, numbers(stage, "api")) == (4, [4])
+
+
+def test_docker_clients_get_the_number_of_the_revision_that_records_them() -> None:
+    stage = cluster()
+    for spec in (API, service("db", 1)):
+        stage.create(spec, "shop")
+    wait(stage)
+    for name in ("db", "api"):
+        request = UpdateServiceRequest(
+            request_id="r", ref=name, spec=service(name, 2), stack="shop"
+        )
+        stage.store.commit(partial(update_service, request=request, new_id=lambda: "id"))
+    assert numbers(stage, "api", "db") == [2, 2]
+    assert history(stage) == ["2 in progress: by Docker's API; db: entrypoint; api: entrypoint"]

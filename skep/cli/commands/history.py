@@ -21,6 +21,7 @@ from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import TaskState
 from skep.explain import diff as differ
 from skep.explain import text
+from skep.explain.changelog import describe_revisions
 from skep.explain.releases import describe_outcome
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
@@ -45,7 +46,7 @@ def fields(
         revision.task_revision or revision.number: revision.number
         for revision in reversed(revisions)
     }
-    older = dict(zip((revision.number for revision in revisions), revisions[1:], strict=False))
+    rows, summaries = {row.number: row for row in revisions}, describe_revisions(revisions)
 
     def is_current(of: Revision) -> bool:
         return of.number == service.revision
@@ -55,11 +56,8 @@ def fields(
         return running[shared] if latest[shared] == revision.number else 0
 
     def changes(revision: Revision) -> str:
-        before = older.get(revision.number)
+        before = rows.get(revision.predecessor)
         return differ.summary(differ.release_changes(before.spec, revision.spec)) if before else ""
-
-    def description(of: Revision) -> str:
-        return of.note or changes(of) or "updated"
 
     return (
         Field(
@@ -72,7 +70,7 @@ def fields(
         Field("image", "IMAGE", lambda revision: revision.spec.task.run.image),
         Field("running", "TASKS", tasks_of),
         Field("outcome", "OUTCOME", lambda revision: describe_outcome(revision.outcome)),
-        Field("", "CHANGES", description),
+        Field("", "CHANGES", lambda revision: summaries[revision.number]),
         Field("changes", "", changes),
         Field("note", "", lambda revision: revision.note),
         Field("is_present", "", is_current),

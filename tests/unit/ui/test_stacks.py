@@ -208,7 +208,9 @@ configs: {note: {content: a}}
         await sdk.stacks.wait("shop", timeout_s=60)
         names = [view.service.name for view in await sdk.services.list()]
         assert names == ["shop_db", "shop_web"]
-        with pytest.raises(BadRequest, match="revision 9 not found; available revisions: 3, 2, 1"):
+        with pytest.raises(
+            BadRequest, match="9 of stack 'shop' not found; available revisions: 3, 2, 1"
+        ):
             await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "revision": 9})
 
     run(cluster, script)
