@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
-from bench.canary_queues import CELLS, measure_cell, measure_gunicorn
+from bench.canary_queues import CELLS, measure_cell, measure_gunicorn, percent, percent_stopped
 from bench.report import Effort, Row, at_most, run
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.history import STEP_S, HistoryScope
@@ -46,20 +46,15 @@ def simulate(workload: Workload, count: int, *, latency: bool = True) -> list[Ou
     return [simulate_release(rng, workload, policy) for _ in range(count)]
 
 
-def percent(outcomes: Sequence[Outcome], action: Action = Action.ROLL_BACK) -> float:
-    """Return the percentage of releases that ended with an action."""
-    return 100 * sum(outcome.decision.action is action for outcome in outcomes) / len(outcomes)
-
-
 def measure_good(rate: float, count: int) -> Iterator[Row]:
-    """Yield the worst rate of false rollbacks among the `GOOD` cases, and the time to promote."""
+    """Yield the worst rate of false alarms among the `GOOD` cases, and the time to promote."""
     for latency, judged, limit in ((False, "errors only", 1), (True, "with latency", 2)):
         cells = {
             name: simulate(workload._replace(requests_per_s=rate), count, latency=latency)
             for name, workload in GOOD.items()
         }
-        worst = max(map(percent, cells.values()))
-        row = at_most(f"{rate:g}/s, good: rolled back, {judged}", "%", worst, limit)
+        worst = max(map(percent_stopped, cells.values()))
+        row = at_most(f"{rate:g}/s, good: stopped, {judged}", "%", worst, limit)
         yield dataclasses.replace(row, note=f"worst of {len(GOOD)} cases, {count} releases each")
     paused = max(percent(cell, Action.PAUSE) for cell in cells.values())
     yield Row(f"{rate:g}/s, good: paused", "%", paused)
@@ -86,7 +81,9 @@ def measure_bad(rate: float, count: int) -> Iterator[Row]:
     yield caught(
         "5% fail", simulate(Workload(rate, canary_errors=0.05), count), 95 if rate >= 50 else None
     )
-    yield caught("5 times slower", simulate(Workload(rate, slowdown=5), count), None)
+    slow = simulate(Workload(rate, slowdown=5), count)
+    row = Row(f"{rate:g}/s, 5 times slower: stopped", "%", stopped := percent_stopped(slow))
+    yield dataclasses.replace(row, aim=">= 95", is_ok=stopped >= 95) if rate >= 5 else row
 
 
 def measure_freshness(site: Site, trials: int) -> Row:

@@ -6,8 +6,7 @@ import dataclasses
 import itertools
 import subprocess
 import sys
-from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
@@ -16,6 +15,7 @@ from bench.report import Row, at_most
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.tasktext import reveal
 from skep.manager.controllers.analysis.core.judge import Action
+from tests.support.canary_model import Outcome
 from tests.support.local_cluster import eventually
 from tests.support.queue_model import Backlog, Servers, simulate_queues
 from tests.traffic.judged import Shop, steady_load
@@ -48,20 +48,28 @@ def measure_cell(load: float, workers: int, count: int) -> Iterator[Row]:
     name = f"{load:.0%} load, {workers} worker{'s' * (workers > 1)}"
     services = [service._replace(load=load, workers=workers) for service in SERVICES]
     good = [_simulate(service, count) for service in services]
-    row = at_most(f"{name}, good: rolled back", "%", max(p[Action.ROLL_BACK] for p in good), 2)
+    row = at_most(f"{name}, good: stopped", "%", max(map(percent_stopped, good)), 2)
     yield dataclasses.replace(row, note=f"worst of {len(good)} cases, {count} releases each")
-    yield Row(f"{name}, good: paused", "%", max(percents[Action.PAUSE] for percents in good))
+    yield Row(f"{name}, good: paused", "%", max(percent(case, Action.PAUSE) for case in good))
     for fault, errors, slowdown in (("a third fails", 1 / 3, 1), ("5 times slower", 0, 5)):
         bad = (service._replace(canary_errors=errors, slowdown=slowdown) for service in services)
-        worst = min(_simulate(service, max(count * 2 // 5, 1))[Action.ROLL_BACK] for service in bad)
-        yield Row(f"{name}, {fault}: rolled back", "%", worst, aim=">= 95", is_ok=worst >= 95)
+        worst = min(percent_stopped(_simulate(case, max(count * 2 // 5, 1))) for case in bad)
+        yield Row(f"{name}, {fault}: stopped", "%", worst, aim=">= 95", is_ok=worst >= 95)
 
 
-def _simulate(servers: Servers, count: int) -> dict[Action, float]:
-    """Return the percentage of releases that end with each action, reproducibly."""
+def percent(outcomes: Sequence[Outcome], action: Action = Action.ROLL_BACK) -> float:
+    """Return the percentage of releases that ended with an action."""
+    return 100 * sum(outcome.decision.action is action for outcome in outcomes) / len(outcomes)
+
+
+def percent_stopped(outcomes: Sequence[Outcome]) -> float:
+    """Return the percentage of releases that were rolled back or withdrawn."""
+    return percent(outcomes) + percent(outcomes, Action.WITHDRAW)
+
+
+def _simulate(servers: Servers, count: int) -> list[Outcome]:
     rng = Random(repr(servers))
-    actions = Counter(simulate_queues(rng, servers).decision.action for _ in range(count))
-    return {action: 100 * actions[action] / count for action in Action}
+    return [simulate_queues(rng, servers) for _ in range(count)]
 
 
 def measure_gunicorn(site: Site, directory: Path, count: int) -> Iterator[Row]:
@@ -77,7 +85,7 @@ def measure_gunicorn(site: Site, directory: Path, count: int) -> Iterator[Row]:
     row = at_most(f"{name}: rolled back, of {count}", "", len(aborted), 1)
     yield dataclasses.replace(row, note="; ".join(aborted))
     paused = [reveal(status.verdict) for status in statuses if status.is_held]
-    yield Row(f"{name}: paused, of {count}", "", len(paused), note="; ".join(paused))
+    yield Row(f"{name}: paused or withdrawn, of {count}", "", len(paused), note="; ".join(paused))
 
 
 def _release_gunicorn(site: Site, directory: Path, number: int) -> CanaryStatus:
