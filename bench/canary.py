@@ -145,12 +145,12 @@ def main() -> None:
     parts = (only,) if only else PARTS
 
     def rows(effort: Effort) -> Iterator[Row]:
-        rates, count = tuple(HARM_LIMITS), effort.select(200, 30, 1)
+        rates, count = tuple(HARM_LIMITS), effort.select(100, 20, 1)
         for rate in effort.select(rates, rates, rates[1:2]) if "simulated" in parts else ():
             yield from measure_good(rate, count)
             yield from measure_bad(rate, count)
         for load, workers in effort.select(CELLS, CELLS, CELLS[:1]) if "queues" in parts else ():
-            yield from measure_cell(load, workers, effort.select(100, 20, 1))
+            yield from measure_cell(load, workers, count)
         # Releases with the default steps take minutes.
         releases = effort.select(20, 4, 0) if "gunicorn" in parts else 0
         if releases or "real" in parts:

@@ -111,6 +111,5 @@ def _release_gunicorn(site: Site, directory: Path, number: int) -> CanaryStatus:
     with steady_load(shop.get, REAL_PER_S, Random(number)):
         deploy("2", "--detach")
         status = shop.wait_for_verdict()
-    print(f"{shop.name}: {status.phase.value}: {reveal(status.verdict)}", file=sys.stderr)
     site.cluster.skep("stack", "rm", shop.stack, within_s=WAIT_S)
     return status
