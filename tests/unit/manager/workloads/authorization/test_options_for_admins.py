@@ -373,7 +373,7 @@ def test_process_volume_outside_data_directories_is_admin_only(target: str) -> N
     assert "outside /srv" in world.expect_denied(
         deploy_stack, deployment("shop", process("/var/new"))
     )
-    rollback = RollbackServiceRequest(request_id="r", ref="shop_job", revision=1)
+    rollback = RollbackServiceRequest(request_id="r", ref="shop_job", revision=2)
     world.as_user(rollback_service, rollback)
     assert world.service("shop_job").spec.task.run.mounts[0].target == target
 
