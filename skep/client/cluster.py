@@ -419,8 +419,8 @@ class Cluster:
 
         Raises:
             RolledBack: The awaited revision was rolled back.
-            UpdatePaused: The update or its rollback failed and is paused, or an automatic canary
-                has paused.
+            UpdatePaused: The update or its rollback failed and is paused, or an automatic release
+                has paused. The subclass `NoEvidence` means that it has not failed.
             TasksFailed: Tasks failed and are no longer restarted.
             Superseded: A newer spec replaced the awaited revision, or the service is being removed.
             NotConverged: The services did not converge within `timeout_s`.

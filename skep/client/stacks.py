@@ -763,7 +763,8 @@ class Stacks(StackLifecycle):
 
         Raises:
             RolledBack: The update failed, and the previous revision is running again.
-            UpdatePaused: The update or its rollback failed and is paused.
+            UpdatePaused: The update or its rollback failed and is paused, or an automatic release
+                has paused. The subclass `NoEvidence` means that it has not failed.
             TasksFailed: A first deploy or a job failed, or failed tasks are no longer restarted.
             Superseded: The stack was removed, or `revision` was replaced before it completed.
             NotConverged: The deploy did not finish within `timeout_s`.

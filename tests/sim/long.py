@@ -165,6 +165,7 @@ SCENARIOS = {
     "crowds": "tests.sim.scenarios.crowds:crowds",
     "standby": "tests.sim.scenarios.standby:standby",
     "history": "tests.sim.scenarios.history:history",
+    "canary-evidence": "tests.sim.scenarios.canary_evidence:canary_evidence",
     "judged-canaries": "tests.sim.scenarios.judged_canaries:judged_canaries",
     "everywhere": "tests.sim.scenarios.global_services:everywhere",
     "hostile": "tests.sim.scenarios.hostile:hostile",

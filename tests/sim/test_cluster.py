@@ -213,6 +213,7 @@ STEPS = (
     "interrupted-backups",
     "shrinking-backups",
     "judged-canaries",
+    "canary-evidence",
     "last-moment",
     "unrecorded-copy",
     "stale-data-root",

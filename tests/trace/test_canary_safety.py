@@ -9,11 +9,12 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, UpdateStrategy
 from skep.domain.spec.order import Dependency
-from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
+from skep.domain.spec.service import DOCKER, Port, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import canary as transitions
 from skep.manager.server.adapters.metrics import canary_metrics, service_task_metrics
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_canary import (
@@ -227,3 +228,23 @@ def test_stack_deploy_cannot_continue_without_its_canary() -> None:
     promote(stage)
     wait(stage)
     assert stage.service("front").task_revision == 3
+
+
+@pytest.mark.parametrize("decision", ["promote", "abort", "resume"])
+def test_withdrawn_canary_has_no_traffic_until_a_user_decides(decision: str) -> None:
+    stage = releasing(
+        CanaryPolicy(strategy=UpdateStrategy.CANARY), routes=(), ports=(Port(target=80),)
+    )
+    stage.store.commit(lambda tx: transitions.withdraw(tx, stage.service(), "suspect"))
+    stage.lead()
+    wait(stage, 3600)
+    assert (exposed(stage), running(stage)) == ([1, 1, 1, 1], [1, 1, 1, 1, 2])
+    assert stage.service().is_awaiting_promotion
+    if decision == "resume":
+        stage.store.commit(lambda tx: transitions.resume(tx, stage.service()))
+    else:
+        (promote if decision == "promote" else abort)(stage)
+    wait(stage)
+    expected = {"promote": [2, 2, 2, 2], "abort": [1, 1, 1, 1], "resume": [1, 1, 1, 1, 2]}
+    assert exposed(stage) == expected[decision]
+    assert not stage.service().is_awaiting_promotion

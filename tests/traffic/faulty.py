@@ -42,6 +42,11 @@ class Handler(BaseHTTPRequestHandler):
                 f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
             )
 
+    def do_POST(self) -> None:
+        length = int(self.headers["Content-Length"])
+        if len(self.rfile.read(length)) == length:
+            self.do_GET()
+
     def _stream(self, head: str) -> None:
         self.wfile.write(f"HTTP/1.1 {head}\r\n\r\n".encode())
         time.sleep(STREAM_S)

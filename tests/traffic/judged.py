@@ -66,11 +66,18 @@ class Shop:
         eventually(lambda: all(self.get().version for _ in self.site.routers), WAIT_S, self.host)
         return self
 
-    def get(self, path: str = "/", headers: str = "", timeout_s: float = 20.0) -> Result:
-        """Send a request through the next router, and read until the connection closes."""
+    def get(
+        self, path: str = "/", headers: str = "", timeout_s: float = 20.0, body: str = ""
+    ) -> Result:
+        """Send a request through the next router, and read until the connection closes.
+
+        With a body, the request is a POST.
+        """
         sent_at, address = time.monotonic(), (next(self._routers), HTTP_PORT)
         closing = "" if headers == WEBSOCKET else "Connection: close\r\n"
-        request = f"GET {path} HTTP/1.1\r\nHost: {self.host}\r\n{closing}{headers}\r\n"
+        method, length = ("POST", f"Content-Length: {len(body)}\r\n") if body else ("GET", "")
+        head = f"{method} {path} HTTP/1.1\r\nHost: {self.host}\r\n{closing}{length}{headers}"
+        request = f"{head}\r\n{body}"
         with contextlib.suppress(OSError), socket.create_connection(address, timeout_s) as client:
             client.sendall(request.encode())
             if data := b"".join(iter(lambda: client.recv(4096), b"")).decode():

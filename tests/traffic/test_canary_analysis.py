@@ -64,10 +64,12 @@ def bad_canary(fault: str, timeout_s: float, verdict: str, site: Site, name: str
     with steady_load(partial(shop.get, timeout_s=timeout_s), PER_S) as results:
         code, output = shop.deploy("2", fault)
     status = shop.wait_for_verdict()
-    assert status.phase is CanaryPhase.ABORTED
+    is_slow = fault == "slow"
+    assert (status.phase is CanaryPhase.ABORTED, status.is_withdrawn) == (not is_slow, is_slow)
     assert re.search(verdict, reveal(status.verdict)), status.verdict
-    assert code != 0
+    assert code == (Exit.PAUSED if is_slow else Exit.ROLLED_BACK)
     assert reveal(status.verdict) in " ".join(output.split())
+    site.net.settle()
     assert {shop.get().version for _ in range(40)} == {"1"}
     if fault == "refusing":
         # The retry hides every failure from clients.
@@ -151,7 +153,8 @@ def grpc_metrics(site: Site, name: str) -> None:
 
 
 def unrouted_canary(site: Site, name: str) -> None:
-    update = {"x-strategy": "canary", "x-canary": {"steps": ["50% for 2s"]}, "monitor": "1s"}
+    canary = {"steps": ["50% for 2s"], "on_no_evidence": "promote"}
+    update = {"x-strategy": "canary", "x-canary": canary, "monitor": "1s"}
     for version in "12":
         result = site.deploy(name, web=app(version) | {"deploy": {"update_config": update}})
         assert result.returncode == 0, result.stderr
@@ -233,7 +236,7 @@ def test_a_router_without_service_metrics_pauses_the_release(site: Site) -> None
     assert status.is_held
     for command in (("stack", "wait", "outdated"), ("service", "wait", "outdated_web")):
         result = site.cluster.run(*command, within_s=WAIT_S)
-        assert result.returncode == Exit.PAUSED, result.stderr
+        assert result.returncode == Exit.NO_EVIDENCE, result.stderr
         assert "skep service promote outdated_web" in result.stderr
     assert "skep ingress enable" in status.verdict
     site.cluster.skep(*enable, within_s=WAIT_S)

@@ -11,9 +11,11 @@ from skep.domain import ingress
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.livemetrics import BucketCounts, RouterCounters, ServiceCounters
+from skep.domain.rows.analysis import RouteCounts
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.service import PROCESS
 from skep.manager.controllers.analysis.core.evidence import sum_columns
+from skep.netproxy.router.core.requests import RECENT_S
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.machine import Worker
 from tests.support.canary_model import draw_bucket
@@ -36,12 +38,14 @@ class SimRouters:
         requests_per_s: Returns the rate at each router, given a service's name.
         error_ratio: Returns the fraction of requests that fail, given a service's name, a task
             revision and a bucket.
+        adjust: Returns the new requests of a bucket, given a service's name and their draft.
         is_silent: Whether the routers fail to report.
     """
 
     def __init__(self, cluster: SimCluster) -> None:
         self.requests_per_s: Callable[[str], float] = lambda _: 20.0
         self.error_ratio: Callable[[str, int, int], float] = lambda *_: 0.0
+        self.adjust: Callable[[str, BucketCounts], BucketCounts] = lambda _, counts: counts
         self.is_silent = False
         self._world = cluster.world
         self._rng = cluster.world.rng("routers")
@@ -81,16 +85,26 @@ class SimRouters:
             ]
         for owner in zip(revisions, range(BUCKETS), strict=True):
             new = draw_bucket(self._rng, owner, mean, self.error_ratio(service.name, *owner))
+            new = self.adjust(service.name, new)
             if (old := totals.buckets.get(owner)) is not None:
                 new = replace(
                     new,
                     requests=old.requests + new.requests,
                     errors=old.errors + new.errors,
+                    chosen_errors=old.chosen_errors + new.chosen_errors,
+                    rejected=old.rejected + new.rejected,
                     latencies=sum_columns((old.latencies, new.latencies)),
                 )
             totals.buckets[owner] = new
+        total = RouteCounts(
+            successes=sum(counts.successes for counts in totals.buckets.values()),
+            errors=sum(counts.errors for counts in totals.buckets.values()),
+            others=sum(counts.rejected for counts in totals.buckets.values()),
+        )
         return ServiceCounters(
+            total=total,
+            recent=RouteCounts(successes=int(self.requests_per_s(service.name) * RECENT_S)),
             service_id=service.service_id,
-            requests=sum(counts.requests for counts in totals.buckets.values()),
+            requests=total.requests,
             buckets=tuple(c for c in totals.buckets.values() if split and c.revision in revisions),
         )

@@ -58,7 +58,7 @@ async def judged_canaries(world: World) -> None:
             routers.error_ratio = partial(_with_failing_client, baseline, status.bucket_order[0])
             await asyncio.sleep(rng.uniform(1.0, 8.0))
             world.after(rng.uniform(0.0, 8.0), routers.reset)
-            _lose_leader(cluster, rng.choice(("kill", "pause", "cut")))
+            lose_leader(cluster, rng.choice(("kill", "pause", "cut")))
         status = await _wait(cluster, GOOD)
         if status.phase is not CanaryPhase.PROMOTED or status.analysis is None:
             raise Violation(f"a good canary was not promoted: {status.verdict}")
@@ -72,7 +72,7 @@ async def judged_canaries(world: World) -> None:
         await asyncio.sleep(SILENT_S)
         routers.is_silent = False
         await asyncio.sleep(rng.uniform(0.0, 8.0))
-        _lose_leader(cluster, "kill")
+        lose_leader(cluster, "kill")
         status = await _wait(cluster, BAD, lambda status: status.step > 1)
         if status.phase is not CanaryPhase.ABORTED or "requests" not in status.verdict:
             raise Violation(f"a bad canary was not rolled back in time: {status.verdict}")
@@ -87,7 +87,8 @@ def _with_failing_client(baseline: float, failing: int, _: str, __: int, bucket:
     return 1.0 if bucket == failing else baseline
 
 
-def _lose_leader(cluster: SimCluster, fault: str) -> None:
+def lose_leader(cluster: SimCluster, fault: str) -> None:
+    """Inject a fault into the leader, and heal it after 3 s."""
     world = cluster.world
     if (leader := cluster.leader()) is not None:
         world.after(3.0, inject_fault(world, world.nodes[leader.config.node_id], fault))

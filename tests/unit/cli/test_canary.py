@@ -1,4 +1,4 @@
-"""The output and exit codes of commands during a manual canary release."""
+"""The output and exit codes of commands during a canary release."""
 
 from __future__ import annotations
 
@@ -35,3 +35,40 @@ def test_abort_succeeds_but_fails_the_release(awaiting: Shell) -> None:
     assert awaiting.skep("service abort web") == 0
     assert awaiting.skep("service wait web") == Exit.ROLLED_BACK
     assert "aborted by" in awaiting.err
+
+
+STACK = """
+services:
+  api:
+    command: [api, %s]
+    deploy: {update_config: %s}
+  bff: {command: [bff], environment: {API: "http://api:80"}}
+  web: {command: [web, --backend=bff], %s}
+"""
+CANARY = "{x-canary: {steps: [10%% for 1s, 50%% for 1s]%s}}"
+
+
+def write(shell: Shell, version: str, update: str, web: str = "") -> str:
+    return f"-c {shell.file(STACK % (version, update, web))} shop"
+
+
+@pytest.mark.parametrize(
+    ("update", "web", "reason"),
+    [
+        (CANARY, "", "neither the service nor any service that depends on it has HTTP routes"),
+        (CANARY, "x-http: {host: a.org, port: 80}", "the ingress router is not enabled"),
+        ("{x-strategy: blue-green, x-canary: {promote: auto%s}}", "", "gets no requests"),
+    ],
+)
+def test_release_without_evidence_pauses(shell: Shell, update: str, web: str, reason: str) -> None:
+    assert shell.skep(f"stack deploy {write(shell, 'v1', update % '', web)}") == 0
+    for command, code in (("plan", Exit.CHANGES), ("deploy", Exit.NO_EVIDENCE)):
+        assert shell.skep(f"stack {command} {write(shell, 'v2', update % '', web)}") == code
+        assert "the release of shop_api will pause until you promote it" in shell.err
+        assert reason in shell.err
+    assert "skep service promote shop_api" in shell.err
+    assert shell.skep("service wait shop_api") == Exit.NO_EVIDENCE
+    opted_in = write(shell, "v2", update % ", on_no_evidence: promote", web)
+    assert shell.skep(f"stack deploy {opted_in}") == 0
+    assert "only health was judged" in shell.err
+    assert "will pause" not in shell.err

@@ -26,11 +26,7 @@ def describe_window(
         f"{format_seconds(analysis.observed_ns - window.since_ns)}"
     )
     if (tally := analysis.dependents) is not None:
-        before = _format_ratio(tally.before.successes, tally.before.requests)
-        return (
-            f"the routes of {', '.join(tally.names)} {finding}; before the release, they responded "
-            f"successfully to {before}"
-        )
+        return f"the routes of {', '.join(tally.names)} {finding}; {_describe_baseline(tally)}"
     return (
         f"revision {status.revision} {finding}, compared with "
         f"{_format_ratio(window.stable_bad, window.stable_requests)} for revision "
@@ -71,11 +67,15 @@ def describe_dependents(analysis: CanaryAnalysis, tally: DependentsTally) -> str
     routes, period = f"the routes of {', '.join(tally.names)}", format_seconds(analysis.observed_ns)
     if not tally.during.requests:
         return f"{routes} had no requests in {period}"
-    during, before = (_format_ratio(c.successes, c.requests) for c in (tally.during, tally.before))
-    return (
-        f"{routes} responded successfully to {during} in {period}, compared with {before} before "
-        "the release"
-    )
+    during = _format_ratio(tally.during.successes, tally.during.requests)
+    return f"{routes} responded successfully to {during} in {period}; {_describe_baseline(tally)}"
+
+
+def _describe_baseline(tally: DependentsTally) -> str:
+    if not tally.before.requests:
+        return "they had no requests before the release"
+    before = _format_ratio(tally.before.successes, tally.before.requests)
+    return f"before the release, they responded successfully to {before}"
 
 
 def describe_results(analysis: CanaryAnalysis, status: CanaryStatus) -> str:
@@ -103,7 +103,9 @@ def format_seconds(duration_ns: int) -> str:
 
 
 def _format_ratio(count: int, total: int, details: str = "") -> str:
-    return f"{count} of {total} requests ({count / total:.1%}{details})" if total else "no requests"
+    if not total:
+        return "no requests with a known result"
+    return f"{count} of {total} requests ({count / total:.1%}{details})"
 
 
 def _format_ms(duration_s: float) -> str:
