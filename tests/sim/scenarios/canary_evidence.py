@@ -23,7 +23,10 @@ from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 NEW = 2
 POLICY = replace(
-    WEB.canary, steps=(CanaryStep(share=25, duration_ns=10 * SECOND_NS),), min_requests=20
+    WEB.canary,
+    steps=(CanaryStep(share=25, duration_ns=10 * SECOND_NS),),
+    min_requests=20,
+    timeout_ns=20 * SECOND_NS,
 )
 PROMOTED, WITHDRAWN, PAUSED = "promoted", "withdrawn", "paused with its share"
 EXPECTED = {
@@ -60,11 +63,11 @@ async def canary_evidence(world: World) -> None:
 
         def is_decided() -> bool:
             states.update({name: _describe(cluster, name) for name in EXPECTED})
-            return all(states.values())
+            return all(states.values()) or any(states[n] not in ("", EXPECTED[n]) for n in states)
 
         await world.eventually("the canaries are decided", is_decided, within_s=WITHIN_S)
         for name, state in states.items():
-            if state != EXPECTED[name]:
+            if state not in ("", EXPECTED[name]):
                 raise Violation(f"the canary of {name} was {state}, not {EXPECTED[name]}")
         await world.eventually(
             "withdrawn canaries lose their traffic",

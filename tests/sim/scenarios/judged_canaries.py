@@ -104,11 +104,7 @@ async def _wait(
         leader = cluster.leader()
         service = leader.store.tables.named(Service, WEB.name) if leader else None
         status = service.update.canary if service and service.update else None
-        if (
-            status
-            and status.revision == revision
-            and (not status.phase.is_undecided or condition(status))
-        ):
+        if status and status.revision == revision and (status.verdict or condition(status)):
             matches.append(status)
         return bool(matches)
 

@@ -41,8 +41,8 @@ MIN_BASELINE_REQUESTS, MAX_UNCOMPARED_ERROR_RATIO = 20, 0.05
 # A client can aim its requests at the canary with a cookie. A rollback therefore needs this many
 # errors among the requests without one, beyond this many times the stable revision's rate.
 MIN_ASSIGNED_ERRORS, TOLERATED_ASSIGNED_RATIO = 3, 2
-# A canary that serves less than this fraction of its requests is also compared by volume.
-MIN_SERVED_RATIO = 0.8
+# A canary that fails more than this fraction of its requests is also compared by volume.
+MAX_MASKED_RATIO = 0.2
 
 
 class Interval(NamedTuple):
@@ -326,7 +326,8 @@ def _find_doubt(analysis: CanaryAnalysis, policy: CanaryPolicy, status: CanarySt
     ):
         return f"too few stable requests for a comparison; {results}"
     # Failures that a client aims at the stable revision hide the canary's from the tests.
-    if canary.served < MIN_SERVED_RATIO * canary.known and evidence.is_short_of(
+    failures = canary.rejected + analysis.assigned_errors
+    if failures > MAX_MASKED_RATIO * canary.known and evidence.is_short_of(
         canary.served, analysis.expected_served
     ):
         return f"the canary served far fewer requests than its share; {results}"

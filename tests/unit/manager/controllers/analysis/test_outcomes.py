@@ -64,8 +64,14 @@ def test_successes_are_compared(canary: Counts, stable: Counts, expected: str) -
         ({"requests": 30, "errors": 20, "chosen_errors": 20}, {}),
         ({"errors": 1}, {"requests": 1000, "errors": 1}),
         ({"rejected": 4}, {"requests": 1000, "rejected": 990}),
+        ({"errors": 4}, {"requests": 1000, "errors": 990, "chosen_errors": 990}),
     ],
-    ids=["errors aimed at the canary", "diluted stable errors", "masked 4xx responses"],
+    ids=[
+        "errors aimed at the canary",
+        "diluted stable errors",
+        "masked 4xx responses",
+        "masked errors",
+    ],
 )
 def test_a_client_with_cookies_can_only_withdraw_a_canary(canary: Counts, stable: Counts) -> None:
     assert judge(canary, stable).startswith("withdraw")
